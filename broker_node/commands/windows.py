@@ -38,7 +38,7 @@ def check_windows(feature_level: int) -> None:
         raise error("INVALID_REQUEST", reason="`window` needs the newest release on all brokers; use FETCH without it")
 
 
-def open_window(request: Request, mailbox: Mailbox, params: FetchParams, size: int) -> None:
+def open_window(request: Request, mailbox: Mailbox, params: FetchParams, size: int, *, has_mailbox_lease: bool) -> None:
     """Deliver messages until the client or the broker ends the window."""
     if not params.group:
         raise error("INVALID_REQUEST", reason="window needs group_name, because only a group acknowledges messages")
@@ -51,7 +51,7 @@ def open_window(request: Request, mailbox: Mailbox, params: FetchParams, size: i
     credit = None
     if request.is_remote:
         credit = Credit(CREDIT_BYTES if partition.feature_level >= OPEN_WINDOWS else 1, partial(request.respond, b"", _REPEAT))
-    window = Window(request.reply_to, size, partition.next_fence, request.is_ready, deliveries.send, credit)
+    window = Window(request.reply_to, size, partition.next_fence, request.is_ready, deliveries.send, credit, has_mailbox_lease)
     params = params._replace(on_leased=deliveries.on_leased)
     partition.fetcher.fetch(mailbox, params, partial(_on_end, request), window)
 

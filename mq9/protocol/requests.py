@@ -87,6 +87,7 @@ class FetchConfig(msgspec.Struct):
     version: str | None = None  # mq9 extension: of the worker's code
     journal: int | None = None  # mq9 extension: the journal format that the worker reads and writes
     lasting: bool | None = None  # mq9 extension: the lease continues without a connection until it expires
+    mailbox_ack_wait: bool | None = None  # mq9 extension: the window ends if `ack_wait_ms` is not the duration of the mailbox
 
 
 class FetchRequest(msgspec.Struct):

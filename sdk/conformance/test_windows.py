@@ -70,6 +70,18 @@ async def test_idle_consumer_waits_in_a_window(tap: Tap, sdk: Driver, client: An
     await until_group(client, box, (0, 0))
 
 
+async def test_idle_window_follows_a_new_ack_wait(tap: Tap, sdk: Driver, client: Any, box: str) -> None:
+    """K21: a worker that takes its lease duration from the mailbox gets a new one before the next message."""
+    expected_ms = 600_000 if sdk.language in ("js", "go", "csharp") else 30_000  # the others have a default of their own
+    behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S)
+    worker = await behind.work(box, max_wait_s=0.01)
+    await tap.until(tap.has_window)
+    await client.mailbox_update(box, ack_wait_s=600)
+    await tap.until(lambda: tap.has_window() and tap.bodies("FETCH")[-1]["config"]["ack_wait_ms"] == expected_ms)
+    await client.send(box, "first")
+    assert (await worker.event("run")).message.deliveries == 1
+
+
 async def test_headers_in_a_window(client: Any, box: str, worker: Any) -> None:
     """K14, M1: a message has the same fields as in the reply to a FETCH."""
     await client.send(box, b"\xff", headers={"X-City": "Zürich: 1"}, key="größe", tags=["été", "b"], priority="urgent", ttl_s=600)

@@ -376,9 +376,8 @@ func (c *Consumer) stopIfEmpty() error {
 
 // useWindow gets messages through a window, as long as this is better than FETCH.
 //
-// A window does not say how long its leases are, so it asks for the length that the last FETCH has got. It ends after some
-// seconds, and the next FETCH finds out whether the mailbox has another length now. An idle one waits for its first
-// message without a request or a timer.
+// A window does not say how long its leases are, so it asks for the length that the last FETCH has got. The broker ends it if
+// the mailbox gets another length. A busy one also ends after some seconds; an idle one waits without a request or a timer.
 func (c *Consumer) useWindow(length time.Duration) {
 	w := newWindow(c, length)
 	c.lock().Lock()

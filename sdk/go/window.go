@@ -105,7 +105,11 @@ func (w *window) wantedSize() int {
 func (w *window) send(size int) {
 	options := w.options
 	options.NumMsgs = max(size, 1)
-	body, err := fetchBody(options, map[string]any{"window": size, "hold": true})
+	config := map[string]any{"window": size, "hold": true}
+	if w.consumer.options.AckWait <= 0 {
+		config["mailbox_ack_wait"] = true
+	}
+	body, err := fetchBody(options, config)
 	if err == nil {
 		err = w.request.send(body)
 	}

@@ -32,11 +32,14 @@ def handle(request: Request) -> None:
         if failure is not None:
             request.fail(failure)
             return
+        if has_new_lease:
+            partition.fetcher.on_lease_changed(mailbox)
         partition.fetcher.wake(mailbox)  # a higher limit can permit deliveries
         partition.dead_letters.on_updated(mailbox)
         partition.retention.on_released(mailbox)
         mailbox_info.reply(request, mailbox)
 
+    has_new_lease = definition.ack_wait_ms != mailbox.definition.ack_wait_ms
     has_new_keep = definition.task_keep_s != mailbox.definition.task_keep_s
     with mailbox.backend.commit.atomic():
         partition.mailboxes.update(mailbox, definition, on_durable)

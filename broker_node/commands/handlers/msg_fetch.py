@@ -51,8 +51,10 @@ def handle(request: Request) -> None:
     if body.config is not None and body.config.window is not None:
         check_windows(partition.feature_level)
         size = bounded("window", body.config.window, 0, 0, limits.FETCH_MESSAGES_MAX)
-        if size:
-            open_window(request, mailbox, params, size)
+        has_mailbox_lease = body.config.mailbox_ack_wait is True
+        is_outdated = has_mailbox_lease and params.lease_ms != lease_ms(request, mailbox, None)
+        if size and not is_outdated:
+            open_window(request, mailbox, params, size, has_mailbox_lease=has_mailbox_lease)
         else:
             end_window(request, mailbox)
         return
@@ -60,7 +62,7 @@ def handle(request: Request) -> None:
     is_stream = body.config is not None and bool(body.config.stream)
     fence = format_fence(params.fence)
     # A client that renews the lease must know its length.
-    lease_ms = params.lease_ms if fence and body.config is not None and body.config.ack_wait_ms is None else 0
+    length_ms = params.lease_ms if fence and body.config is not None and body.config.ack_wait_ms is None else 0
 
     def on_fetched(failure: Mq9Error | None, messages: list[Fetched]) -> None:
         if failure is None and request.event is not None:
@@ -69,9 +71,9 @@ def handle(request: Request) -> None:
         if failure is not None:
             request.fail(failure)
         elif is_stream:
-            _stream(request, messages, fence, lease_ms)
+            _stream(request, messages, fence, length_ms)
         else:
-            request.respond(messages_reply(messages, encoding, fence, lease_ms))
+            request.respond(messages_reply(messages, encoding, fence, length_ms))
 
     partition.fetcher.fetch(mailbox, params, on_fetched)
 

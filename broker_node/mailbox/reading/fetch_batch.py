@@ -47,6 +47,7 @@ class Window(NamedTuple):
     is_ready: Callable[[], bool]  # whether the client takes more messages now
     send: Callable[[int, list[Fetched]], int]  # send messages with this token; returns how many the client receives
     credit: Credit | None
+    has_mailbox_lease: bool = False  # it ends when the lease duration of the mailbox changes
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)

@@ -303,6 +303,12 @@ class Fetcher:
                 else:
                     self._drop(poll)
 
+    def on_lease_changed(self, mailbox: Mailbox) -> None:
+        """End the windows whose clients have copied the lease duration of the mailbox, so that they ask for it again."""
+        for poll in list(mailbox.waiters.long_polls):
+            if poll.window is not None and poll.window.has_mailbox_lease:
+                self._finish(poll, None, [])
+
     def _check_served(self, mailbox: Mailbox) -> None:
         """Raise an error if the mailbox was removed, or moved to another broker, while the request waited."""
         if self.is_closed and self.mailboxes.durable.shard is not None:

@@ -323,9 +323,8 @@ export class Consumer implements AsyncIterable<Message> {
   /**
    * Get messages through a window, as long as this is better than FETCH.
    *
-   * A window does not say how long its leases are, so it asks for the length that the last FETCH has got. It ends after some
-   * seconds, and the next FETCH finds out whether the mailbox has another length now. An idle one waits for its first
-   * message without a request or a timer.
+   * A window does not say how long its leases are, so it asks for the length that the last FETCH has got. The broker ends it if
+   * the mailbox gets another length. A busy one also ends after some seconds; an idle one waits without a request or a timer.
    */
   async #useWindow(leaseMs: number): Promise<void> {
     const { client } = this;
@@ -337,7 +336,7 @@ export class Consumer implements AsyncIterable<Message> {
     const window = new Window(
       client,
       client.names.known(this.mailAddress),
-      { ...this.#options, ...options },
+      { ...this.#options, ...options, hasMailboxLease: this.#options.ackWaitMs === undefined },
       this.#inflight,
       (messages, outcome) => {
         this.#take(messages, leaseMs, window, outcome);

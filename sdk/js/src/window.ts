@@ -54,7 +54,7 @@ export class Window {
   constructor(
     private readonly client: CommandClient,
     private readonly mailAddress: string,
-    private readonly options: FetchOptions,
+    private readonly options: FetchOptions & { hasMailboxLease: boolean },
     private readonly inflight: InflightMessages,
     private readonly take: Take,
   ) {
@@ -88,7 +88,7 @@ export class Window {
   #resize(size: number): void {
     this.#size = size;
     this.#isFull = false;
-    this.#request.send(fetchBody({ ...this.options, numMsgs: size || 1 }, size));
+    this.#request.send(fetchBody({ ...this.options, numMsgs: size || 1 }, size, this.options.hasMailboxLease));
   }
 
   /** The messages in flight have changed. If the window needs another size, end `wait`. */

@@ -115,7 +115,7 @@ export function jsonBody(value: object): Uint8Array {
 }
 
 /** The body of a FETCH. With `window`, it opens a window of this size, changes its size, or ends it with 0. */
-export function fetchBody(options: FetchOptions, window?: number): Uint8Array {
+export function fetchBody(options: FetchOptions, window?: number, hasMailboxLease?: boolean): Uint8Array {
   return jsonBody({
     group_name: options.groupName || undefined,
     deliver: options.deliver ?? "earliest",
@@ -132,6 +132,7 @@ export function fetchBody(options: FetchOptions, window?: number): Uint8Array {
       stream: false,
       hold: options.hold,
       window,
+      mailbox_ack_wait: hasMailboxLease || undefined,
       ...options.worker,
     },
   });

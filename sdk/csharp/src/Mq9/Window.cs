@@ -174,6 +174,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
             ["num_msgs"] = Math.Max(1, size),
             ["max_wait_ms"] = 0, // so a broker without windows replies at once
             ["ack_wait_ms"] = Wire.Milliseconds(lease),
+            ["mailbox_ack_wait"] = Wire.Optional(consumer.Options.AckWait is null),
             ["fence"] = true,
             ["hold"] = true,
             ["worker"] = consumer.WorkerName,
