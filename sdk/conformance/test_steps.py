@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -52,6 +53,36 @@ async def test_later_runs_get_the_results(client: Any) -> None:
     assert (steps[0].result, steps[0].attempt, steps[-1].attempt) == (results[0], 1, 2)
     assert "no connection" in steps[6].error
     assert [each.number for each in await task.steps(after=steps[-2].number)] == [steps[-1].number]
+
+
+@dataclass
+class Pet:
+    name: str
+
+
+@dataclass
+class Dog(Pet):
+    tricks: int
+
+
+async def test_steps_of_a_python_worker_show_only_their_results(client: Any, clocked: MemoryServer) -> None:
+    """S16: the fields from which a replay restores a type are no part of the result."""
+
+    def adopt() -> list[Pet]:
+        return [Dog("Rex", 2)]
+
+    async def work(_: str, task: mq9.RunningTask) -> bool:
+        await task.step("adopt", adopt)
+        return await task.ask("Keep?", type=bool, name="keep")
+
+    box = await new_box(client)
+    async with mq9.connect(clocked.url) as python, python.work(box, work):
+        task = await python.submit(box, "go")
+        await anext(part async for part in task.stream(questions=True))
+        await task.answer(True)
+        await task.result()
+    steps = await (await client.task(f"{box}/{task.id.rpartition('/')[2]}")).steps()
+    assert [each.result for each in steps] == [[{"name": "Rex", "tricks": 2}], True]
 
 
 async def test_branches_change_their_order(client: Any) -> None:

@@ -60,11 +60,14 @@ func (w *wireStep) step() StoredStep {
 	if _, isSealed := sealedText(w.Value); isSealed {
 		return step
 	}
-	var value rowValue
+	var value struct {
+		rowValue
+		Fits, Unfit, Class, Subclasses json.RawMessage // with these, other clients restore the type of the result
+	}
 	decoder := json.NewDecoder(bytes.NewReader(w.Value))
 	decoder.DisallowUnknownFields()
 	if decoder.Decode(&value) != nil { // a worker without an mq9 client can store a value of any form
-		value = rowValue{Result: w.Value}
+		value.rowValue = rowValue{Result: w.Value}
 	}
 	_ = value.decode(&step.Result) // it is a part of valid JSON
 	return step

@@ -95,7 +95,7 @@ def test_terms_of_another_card_or_analysis_are_replaced(make_broker, provider, f
     assert {name: record_of(broker, name) for name in CARDS} == records
 
 
-def test_registry_that_has_become_large_stores_terms_after_a_load(make_broker, provider):
+def test_load_stores_missing_terms(make_broker, provider):
     broker = filled(make_broker, provider, small_cards_max=100)
     assert record_of(broker, "weather").terms is None
     broker.small_cards_max = 0
@@ -116,7 +116,7 @@ def test_card_that_changed_without_a_model_is_embedded_again(make_broker):
     assert all(any(f"paints {name}" in text for text in model.texts) for name in CARDS)
 
 
-def test_routing_reads_the_active_revision_while_the_next_is_embedded(make_broker):
+def test_routing_reads_the_active_revision(make_broker):
     model = WordModel()
     broker = filled(make_broker, model, small_cards_max=0)
     cards, doc = broker.registry.background.engine.cards, broker.registry.table.by_name["refunds"].doc

@@ -33,7 +33,11 @@ export const WAIT_MS = 30_000; // one TASK.GET waits this long
 export const GENERATION_MAX = 2 ** 53; // no task has so many events: a TASK.GET for later ones waits for the end of the task
 const EVENTS_MAX = 1000;
 const WHY_MS = 1000; // after its deadline, `result` waits this long for the reason
-const VALUE_FIELDS = "result bytes parts types default id node reason state exception nested_keys $sealed".split(" "); // of a row
+// Of a row. The second line is what a replay needs to restore the type.
+const VALUE_FIELDS = [
+  ..."result bytes parts default id node reason state candidates exception nested_keys base $sealed".split(" "),
+  ..."types fits unfit class subclasses".split(" "),
+];
 const BASE64 = /^[A-Za-z0-9+/]*={0,2}$/;
 const OWN_QUESTION = /^\.(\d+)$/; // with its generation
 const SEALED_ID = /^([^.]+)\.([0-9a-f]{16})\.([0-9a-f]{32})$/; // the task, the key of its agent, its first message

@@ -17,12 +17,16 @@ use crate::times::optional_time_ms;
 use crate::wire::{integer, list, text, time_ms};
 
 // See docs/design/replay.md#journal.
-const VALUE_FIELDS: [&str; 14] = [
+const VALUE_FIELDS: [&str; 18] = [
     "exception",
     "nested_keys",
     "node",
     "base",
     "types",
+    "fits",
+    "unfit",
+    "class",
+    "subclasses",
     "candidates",
     "result",
     "bytes",

@@ -46,7 +46,7 @@ public sealed record TaskStep(
     private static readonly string[] ValueFields =
     [
         "result", "bytes", "parts", "default", "id", "reason", "state", "node", "fits", "unfit", "class", "types", "exception",
-        "nested_keys", "$sealed",
+        "nested_keys", "subclasses", "base", "candidates", "$sealed",
     ];
 
     /// <summary>Without the rows that only order calls.</summary>

@@ -45,6 +45,9 @@ public record TaskStep(
             "types",
             "exception",
             "nested_keys",
+            "subclasses",
+            "base",
+            "candidates",
             "$sealed");
 
     /** Without the rows that only order calls. */
