@@ -618,3 +618,4 @@ AGENT_LEASE_CHARS_MAX: Final = 128  #: of the same id
 KEEPALIVE_BATCH_S: Final = 0.25  # in a cluster: the KEEPALIVEs of this time share one request to each leader
 KEEPALIVE_GATHER_S: Final = 2.5  # then the reply goes out without a count; together, both are under three seconds
 KEEPALIVES_WAITING_MAX: Final = 50_000  #: on one broker of a cluster; a client sends one in ten seconds
+PACK_BYTES_MAX: Final = 64 * 1024  # of the steps, the result or the output in one pack: zlib needs about 3 ms for them

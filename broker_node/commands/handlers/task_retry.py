@@ -82,7 +82,7 @@ def _search(request: Request, task: bytes, name: str) -> Generator[int, None, _S
     while True:
         mailbox = request.mailbox()  # again, because it can be removed, or dropped from memory
         head = store.get_durable(mailbox, task)
-        rows, after = read_steps(mailbox, head.log or StepLog(0), after, STEP_PAGE_MAX)
+        rows, after = read_steps(mailbox, task, head.log or StepLog(0), after, STEP_PAGE_MAX)
         start = start._replace(number=number_of(rows, name))
         yield len(rows) + sum(map(len, rows)) // SCAN_ROW_BYTES
         if start.number or not after:

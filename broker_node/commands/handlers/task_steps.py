@@ -47,7 +47,7 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskStepsReque
     limit = bounded("limit", body.limit, STEP_PAGE_MAX, 1, STEP_PAGE_MAX)
     clock = request.partition.clock
     log = request.partition.tasks.store.get_log(mailbox, task)
-    rows, following = read_steps(mailbox, log, after, limit)
+    rows, following = read_steps(mailbox, task, log, after, limit)
     steps = shown_steps(rows, clock, has_values=bool(body.values) and request.is_receiver(mailbox))
     fields = {"count": log.count, "now_ms": shown_ms(clock, clock.wall_ms()), "round": log.round, "retried_at": log.retried_at}
     if request.partition.feature_level >= JOURNALS:

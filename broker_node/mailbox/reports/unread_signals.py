@@ -32,7 +32,7 @@ def unread_signals(
     taken: set[int | None] = set()
     after = 0
     while True:
-        rows, after = read_steps(mailbox, log(), after, STEP_PAGE_MAX)
+        rows, after = read_steps(mailbox, task, log(), after, STEP_PAGE_MAX)
         taken.update(step.ref for step in map(_steps.decode, rows) if step.kind == "signal")
         yield len(rows) + sum(map(len, rows)) // SCAN_ROW_BYTES
         if not after:

@@ -1,6 +1,6 @@
 """What a task knows about its lists of steps and signals, and the deletion of their rows.
 
-    STEP    mailbox, STEP, list, number        a step as JSON (steps.py)
+    STEP    mailbox, STEP, list, number        a step as JSON (steps.py), or a pack that ends with it (packs.py)
             mailbox, SIGNAL, list, number      a signal (signals.py)
             mailbox, SIGNAL_ID, list, digest   the number of the signal with this idempotency id
     EXPIRY  the next rows that no task needs

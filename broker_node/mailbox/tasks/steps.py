@@ -5,22 +5,24 @@ A row contains the JSON that a worker gets, so that each later attempt only copi
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
 from broker_node.mailbox.model import Mailbox
 from broker_node.mailbox.tasks.inputs import Inputs
+from broker_node.mailbox.tasks.packs import is_pack, unpack_steps
 from broker_node.mailbox.tasks.step_log import StepLog
-from broker_node.mailbox.tasks.task_store import Task
+from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.mailbox.tasks.wait_terms import check_name, due_time
 from broker_node.mailbox.writing.writer import MessageWriter
-from broker_node.storage.interface import Table
+from broker_node.storage.interface import Row, Table
 from broker_node.storage.layout import StepRow, step_key, unpack_u64
 from broker_node.storage.object_rows import Link, step_link_key
 from broker_node.storage.records import seal, unseal
 from mq9.clock import Clock, shown_ms, stored_ms
-from mq9.errors import error
+from mq9.errors import Mq9Error, error
 from mq9.features import JOURNALS, RESUMED_TASKS
 from mq9.limits import STEP_KEY_BYTES_MAX, STEP_PAGE_BYTES, TASK_STEPS_MAX
 from mq9.protocol.reason import short_reason
@@ -166,25 +168,54 @@ class Steps:
         self._mailboxes.counters.steps_stored += len(steps)
 
 
-def read_steps(mailbox: Mailbox, log: StepLog, after: int, limit: int) -> tuple[list[bytes], int]:
+def read_steps(
+    mailbox: Mailbox, task: bytes, log: StepLog, after: int, limit: int, *, bytes_max: int = STEP_PAGE_BYTES
+) -> tuple[list[bytes], int]:
     """The next durable steps as JSON, and the number after which more follow; 0: these are the last ones."""
     found: list[bytes] = []
-    budget = STEP_PAGE_BYTES
+    budget = bytes_max
     for first, last in log.ranges:
         if last <= after:
             continue
         if len(found) == limit or budget <= 0:
             return found, after
-        start, stop = (step_key(mailbox.id, StepRow.STEP, log.id, number) for number in (max(first, after + 1), last + 1))
+        after = max(first - 1, after)
+        start, stop = (step_key(mailbox.id, StepRow.STEP, log.id, number + 1) for number in (after, last))
         rows = mailbox.backend.store.scan(Table.STEP, start, stop, limit - len(found), budget)
-        if not rows or unpack_u64(rows[-1][0][-8:]) != max(first - 1, after) + len(rows):
-            raise error("DATA_DAMAGED", reason="a step of the task is missing")
-        found += [unseal(key, row) for key, row in rows]
-        budget -= sum([len(row) for _, row in rows])
-        after = unpack_u64(rows[-1][0][-8:])
+        for step in _steps_in(mailbox, task, rows, after):
+            found.append(step)
+            after, budget = after + 1, budget - len(step)
+            if len(found) == limit or budget <= 0:
+                break
         if after < last:
             return found, after
     return found, 0
+
+
+def _steps_in(mailbox: Mailbox, task: bytes, rows: list[Row], after: int) -> Iterator[bytes]:
+    """The steps behind this number. A pack has the key of its last step."""
+    if not rows:
+        raise _missing_step()
+    dictionary: bytes | None = None
+    for key, row in rows:
+        value, number = unseal(key, row), unpack_u64(key[-8:])
+        steps = [value]
+        if is_pack(value):
+            dictionary = dictionary or TaskStore.dictionary(mailbox, task)
+            steps = unpack_steps(value, dictionary)
+        if number - after > len(steps):
+            raise _missing_step()
+        yield from steps[after - number :]
+        after = number
+
+
+def _missing_step() -> Mq9Error:
+    return error("DATA_DAMAGED", reason="a step of the task is missing")
+
+
+def has_object(row: bytes) -> bool:
+    """Whether the value of a row from `read_steps` is a reference."""
+    return _decode(row).object
 
 
 def shown_steps(rows: list[bytes], clock: Clock, *, has_values: bool) -> bytes:

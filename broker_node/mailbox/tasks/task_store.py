@@ -1,7 +1,7 @@
 """The rows of tasks: reads them, and stages their changes.
 
     TASK        mailbox, task, HEAD       TaskHead
-                mailbox, task, RESULT     JSON
+                mailbox, task, RESULT     JSON. This row and the output can be packs (packs.py)
                 mailbox, task, SNAPSHOT   JSON, or a reference to the object with this JSON
                 mailbox, task, OUTPUT     the text of its live output (output.py), from its end or its wait on
                 mailbox, task, EVENT, n   TaskEvent; n is its generation
@@ -28,6 +28,7 @@ from broker_node.mailbox.mailboxes import Mailboxes
 from broker_node.mailbox.model import Mailbox, TaskOpening
 from broker_node.mailbox.reading.continued import delete_continued, put_continued
 from broker_node.mailbox.tasks.ledger import Entry, Rank, evicted, missing_task
+from broker_node.mailbox.tasks.packs import is_pack, unpack
 from broker_node.mailbox.tasks.questions import Ask, KeyedQuestion
 from broker_node.mailbox.tasks.step_log import StepLog, drop_log
 from broker_node.mailbox.tasks.task_options import TaskOptions
@@ -169,7 +170,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     processed: int = 0  # messages that a worker has processed
     is_rejected: bool = False  # the agent here has rejected the task, and another one will get it
     size: int = 0  # bytes of all rows
-    result_size: int = 0  # the part of them that is the result
+    result_size: int = 0  # the part of them that is the result, before it is packed
     snapshot_size: int = 0
     due_ms: int = 0  # the time in the EXPIRY row; 0: there is none
     moved_to: bytes = b""  # the mailbox where the task continues
@@ -217,6 +218,7 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     erase_after: int | None = None  # it is being deleted, and its descendants behind this node do not know that yet
     earlier_cleanups: tuple[bytes, ...] = ()  # those before its retries
     has_spare_input: bool = False  # its parent has sent the input again, and no event names that message
+    pack_after: int | None = None  # its steps behind this number must still be packed (packer.py)
 
     def retire_cleanup(self) -> None:
         """The task runs again. Its clean-up task still has a copy of the input."""
@@ -450,9 +452,9 @@ class TaskStore:
         return log
 
     def has_durable_events(self, mailbox: Mailbox, task: Task) -> bool:
-        """Whether the store has all events of the task."""
+        """Whether the store has all events of the task, and all its packs so far."""
         stored = self.read_head(mailbox, task.id) if task.staged else task.head
-        return stored is not None and stored.generation == task.head.generation
+        return stored is not None and stored.generation == task.head.generation and stored.pack_after == task.head.pack_after
 
     def has_open_cleanup(self, mailbox: Mailbox, task: Task) -> bool:
         """Whether the task has a clean-up task that has not ended."""
@@ -471,7 +473,20 @@ class TaskStore:
         """The result, the snapshot or the output of a task."""
         key = task_key(mailbox.id, task, kind)
         row = mailbox.backend.store.get(_TASK, key)
-        return None if row is None else msgspec.Raw(unseal(key, row))
+        if row is None:
+            return None
+        value = unseal(key, row)
+        if is_pack(value):
+            value = unpack(value, b"" if kind is TaskRow.RESULT else TaskStore.dictionary(mailbox, task))
+        return msgspec.Raw(value)
+
+    @staticmethod
+    def dictionary(mailbox: Mailbox, task: bytes) -> bytes:
+        """For the packs of a completed task: its result. Raises an error if a commit has just deleted the task."""
+        result = TaskStore.read_json(mailbox, task, TaskRow.RESULT)
+        if result is None and TaskStore.read_head(mailbox, task) is None:
+            raise missing_task(mailbox, task)
+        return bytes(result or b"")
 
     @staticmethod
     def read_events(
@@ -694,6 +709,8 @@ class TaskStore:
             due_ms = head.check_ms or self._clock.wall_ms() + 1
         elif head.cancel_after is not None:
             due_ms = head.check_ms
+        elif head.pack_after is not None:
+            due_ms = self._clock.wall_ms() + 1
         elif head.state in ENDED:
             due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)  # its group deletes it
             if head.entry is not None and head.entry.rank is Rank.NEEDED:

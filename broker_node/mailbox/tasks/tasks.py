@@ -57,6 +57,7 @@ from broker_node.mailbox.tasks.notes import (
     decode_note,
 )
 from broker_node.mailbox.tasks.overdraft import check_task_room
+from broker_node.mailbox.tasks.packer import Packer
 from broker_node.mailbox.tasks.ranking import Ranking
 from broker_node.mailbox.tasks.reruns import Reruns
 from broker_node.mailbox.tasks.signals import Signals, free_signals
@@ -99,6 +100,7 @@ class Tasks:
         self.inputs = Inputs(writer, self.store)
         self.cleanups = Cleanups(writer, self.store, self.inputs)
         self._steps = Steps(writer, self.inputs)
+        self._packer = Packer(writer.mailboxes, self.store)
         self._waits = Waits(writer, self.store, self.inputs, self.subtasks)
         self._questions = KeyedQuestions(writer.fetcher, self.store)
         self.signals = Signals(self.store, self._waits)
@@ -175,6 +177,8 @@ class Tasks:
             self.sessions.copy_event(mailbox, task, event, result)
             if event.state in ENDED:
                 self.turns.on_ended(mailbox, task)
+            if event.state is TaskState.COMPLETED:
+                self._packer.on_completed(task)
 
     def _keep_input(self, mailbox: Mailbox, task: Task) -> None:
         """Other inputs stay until their mailbox needs the room. With a copy, a cancellation would make the mailbox fuller."""
@@ -723,6 +727,8 @@ class Tasks:
             return RECLAIM_PER_TICK if self.erasure.step(mailbox, task) else STEP_ROWS
         if head.cancel_after is not None:
             return self.subtasks.cancel_next(mailbox, task)
+        if head.pack_after is not None:
+            return self._packer.pack_next(mailbox, task)
         if head.has_ended and not head.has_parent:
             return self._expire(mailbox, task, now_ms)
         head.check_ms = head.check_ms and max(head.check_ms, now_ms + 1)  # not the time of the row that is being deleted

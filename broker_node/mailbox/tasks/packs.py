@@ -1,0 +1,46 @@
+"""The compressed form of the rows of a completed task. packer.py writes it, and docs/design/frameworks.md has the reasons.
+
+A *pack* is a zlib stream. Its first byte begins no other value of a step, a result or an output.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Final
+
+import msgspec
+
+from mq9.errors import error
+
+_ZLIB: Final = b"\x78"
+
+_steps: Final = msgspec.msgpack.Decoder(list[bytes])
+
+
+def is_pack(value: bytes) -> bool:
+    """For the value of a step, a result or an output."""
+    return value.startswith(_ZLIB)
+
+
+def pack(value: bytes, dictionary: bytes = b"") -> bytes:
+    """What the value has in common with the dictionary takes almost no space."""
+    compressor = zlib.compressobj(zdict=dictionary)
+    return compressor.compress(value) + compressor.flush()
+
+
+def unpack(packed: bytes, dictionary: bytes = b"") -> bytes:
+    """The inverse of `pack`. Raises DATA_DAMAGED, also for another dictionary."""
+    try:
+        return zlib.decompressobj(zdict=dictionary).decompress(packed)
+    except zlib.error:
+        raise error("DATA_DAMAGED", reason="a packed row of a task does not match its result") from None
+
+
+def pack_steps(steps: list[bytes], dictionary: bytes) -> bytes:
+    """One pack for consecutive steps."""
+    return pack(msgspec.msgpack.encode(steps), dictionary)
+
+
+def unpack_steps(packed: bytes, dictionary: bytes) -> list[bytes]:
+    """The inverse of `pack_steps`."""
+    return _steps.decode(unpack(packed, dictionary))
