@@ -63,6 +63,11 @@ class Conversation:
         """Whether the run has a conversation."""
         return bool(self.earlier.session)
 
+    @property
+    def has_entries(self) -> bool:
+        """Whether its broker stores entries. Such a broker gives the task to no worker of release 0.6."""
+        return self.is_open and self._stored is not None
+
     # --- Reading ----------------------------------------------------------------------------------------------
 
     async def enter(self, agent: str = "") -> dict[str, Any]:

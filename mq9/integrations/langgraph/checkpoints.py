@@ -42,7 +42,7 @@ TASK_PREFIX: Final = "mq9 "  # of the task of LangGraph in which a tool runs
 
 Result = TypeVar("Result")
 Change = dict[str, Any]
-Encoded = str  # the name of a format, a space, and base64
+Encoded = str  # the name of a format, and then a space and base64, or a newline and escaped text
 
 
 class _Place(NamedTuple):
@@ -89,6 +89,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
     def __init__(self, steps: KeyedSteps, mirror: BaseCheckpointSaver[Any] | None = None) -> None:
         super().__init__(serde=mirror.serde if mirror is not None else None)
         self.earlier = EarlierItems()
+        self.has_text = False  # for messages and versions, instead of base64
         self._steps, self._mirror = steps, mirror
         self._threads: dict[tuple[str, str], _Thread] = {}
         self._messages: dict[str, tuple[Any, Encoded]] = {}  # by id, with a copy of the fields
@@ -110,7 +111,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
         change: Change = {
             "put": list(place),
             "parent": get_checkpoint_id(config),
-            "checkpoint": self._encode({**checkpoint, "channel_values": {}}),
+            "checkpoint": encode(self.serde, {**checkpoint, "channel_values": {}}, as_text=self.has_text),
             "metadata": self._encode(get_checkpoint_metadata(config, metadata)),
         }
         encoded = {channel: self._encode_value(values[channel]) for channel in new_versions if channel in values}
@@ -257,7 +258,7 @@ class TaskSaver(BaseCheckpointSaver[str]):
             return encode(self.serde, value)
         fields = (type(value), own, extra)
         if (known := self._messages.get(own["id"])) is None or known[0] != fields:
-            known = self._messages[own["id"]] = copy.deepcopy(fields), encode(self.serde, value)
+            known = self._messages[own["id"]] = copy.deepcopy(fields), encode(self.serde, value, as_text=self.has_text)
         return known[1]
 
     def _decode(self, text: Encoded) -> Any:
@@ -276,14 +277,26 @@ class TaskSaver(BaseCheckpointSaver[str]):
         return self._decode(value) if isinstance(value, str) else [self._decode(item) for item in self.earlier.expanded(value)]
 
 
-def encode(serde: SerializerProtocol, value: Any) -> Encoded:
-    """Any value of a graph as text."""
+def is_plain_message(value: Any) -> bool:
+    """Whether a saver with `has_text` stores it as text: it has an id, and only what a model can read."""
+    return isinstance(value, BaseMessage) and bool(value.id) and getattr(value, "artifact", None) is None
+
+
+def encode(serde: SerializerProtocol, value: Any, *, as_text: bool = False) -> Encoded:
+    """Any value of a graph as a string. `as_text` keeps its texts as they are, so the broker can pack their repetitions."""
     kind, data = serde.dumps_typed(value)
+    if as_text:
+        text = data.replace(b"\\", b"\\\\").decode("utf-8", "backslashreplace")
+        if len(text) < 2 * len(data):  # otherwise it is binary or encrypted
+            return f"{kind}\n{text}"
     return f"{kind} {base64.b64encode(data).decode()}"
 
 
 def decode(serde: SerializerProtocol, text: Encoded) -> Any:
     """The inverse of `encode`."""
+    kind, is_text, escaped = text.partition("\n")
+    if is_text:
+        return serde.loads_typed((kind, escaped.encode().decode("unicode_escape").encode("latin-1")))
     kind, _, data = text.rpartition(" ")
     return serde.loads_typed((kind, base64.b64decode(data)))
 

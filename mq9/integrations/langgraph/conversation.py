@@ -25,7 +25,7 @@ from langgraph.types import StateSnapshot
 
 from mq9.integrations.durable.agent_run import AgentRun
 from mq9.integrations.durable.turns import NO_RESULT, canonical, paired
-from mq9.integrations.langgraph.checkpoints import Encoded, TaskSaver, decode, encode
+from mq9.integrations.langgraph.checkpoints import Encoded, TaskSaver, decode, encode, is_plain_message
 from mq9.integrations.langgraph.earlier_items import EarlierItems
 
 MESSAGES: Final = "messages"  # the conversation in the state of most graphs
@@ -157,7 +157,8 @@ class Thread:
             items = _repaired(stored) if name == MESSAGES else stored
             self._values[name] = values = [_value_in(serde, item) for item in items]
             for item, value in zip(items, values, strict=True):
-                self.earlier.add(name, hashlib.sha256(canonical(item)).hexdigest()[:12], encode(serde, value))
+                encoded = encode(serde, value, as_text=run.conversation.has_entries and is_plain_message(value))
+                self.earlier.add(name, hashlib.sha256(canonical(item)).hexdigest()[:12], encoded)
         if preface := run.conversation.preface:
             self._values[MESSAGES] = [HumanMessage(preface, id=_PREFACE_ID), *self._values.get(MESSAGES, ())]
         self._earlier_ids = {getattr(each, "id", None) for each in self._values.get(MESSAGES, ())}
@@ -203,8 +204,13 @@ class Thread:
         if self._tool_use:
             await self._run.conversation.revise(partial(_with_tool_use, list(self._tool_use.values())))
 
-    def _is_earlier(self, message: BaseMessage, position: int) -> bool:
-        return message.id in self._earlier_ids if message.id else position < len(self._values.get(MESSAGES, ()))
+    def _is_earlier(self, message: Any, position: int) -> bool:
+        message_id = getattr(message, "id", None)
+        return message_id in self._earlier_ids if message_id else position < len(self._values.get(MESSAGES, ()))
+
+    def own_messages(self, messages: list[Any]) -> list[Any]:
+        """Those of this turn."""
+        return [each for position, each in enumerate(messages) if not self._is_earlier(each, position)]
 
     async def end(self, graph: Pregel[Any, Any, Any, Any], config: RunnableConfig, snapshot: StateSnapshot) -> None:
         saver = graph.checkpointer

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.messages import AIMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.base import BaseCheckpointSaver
@@ -23,7 +23,6 @@ from langgraph.errors import GraphRecursionError
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
 from langgraph.types import StateSnapshot
-from pydantic_core import to_jsonable_python
 
 from mq9 import RunningTask
 from mq9.errors import error
@@ -37,8 +36,9 @@ from mq9.integrations.langgraph.effects import Effects, open_effects
 from mq9.integrations.langgraph.guardrails import can_refuse_text
 from mq9.integrations.langgraph.models import ModelSteps
 from mq9.integrations.langgraph.questions import Questions, is_caused_by_answer
+from mq9.integrations.langgraph.results import Results
 from mq9.integrations.langgraph.synchronous import asynchronous, move_into_threads
-from mq9.integrations.langgraph.tools import make_tools_steps, tool_nodes, with_subgraphs
+from mq9.integrations.langgraph.tools import make_tools_steps, with_subgraphs
 
 log = logging.getLogger("mq9.integrations")
 
@@ -52,12 +52,16 @@ _VERDICTS: Final = {  # exceptions of LangChain's middleware, by module
 Graph = CompiledStateGraph[Any, Any, Any, Any]
 
 
-def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], Awaitable[Any]]:
+def graph_worker(
+    graph: Graph, *, earlier_messages: bool | None = None, **options: Any
+) -> Callable[[Any, RunningTask], Awaitable[Any]]:
     """A function for `work` that runs the graph for each message.
 
     The payload is the input of the graph, and the result is its output. If the payload is a text, it becomes the message of a
     user, and the result is the text of the last message. `astream` gets all options that are not in `AgentOptions`, such as
     `config` and `context`.
+
+    In a conversation, an output has the messages of all turns. With `earlier_messages=False`, it has only those of its own.
     """
     if not isinstance(graph, Pregel):
         raise error("INVALID_REQUEST", reason="`graph_worker` needs a compiled graph: pass the result of `compile()`")
@@ -73,6 +77,7 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
     framework = Framework("langgraph", _final_errors(), skips_steps=True, upgrade=partial(upgrade, serde))
     holds_text = own.get("hold_text", can_refuse_text(graph))
     given = WorkerContext(others.get("context"), "context")
+    results = Results(graph, earlier_messages=earlier_messages)
 
     async def work(payload: Any, task: RunningTask) -> Any:
         with given.copied() as context:
@@ -88,7 +93,7 @@ def graph_worker(graph: Graph, **options: Any) -> Callable[[Any, RunningTask], A
         match state.values:
             case {"messages": [*_, AIMessage() as last]} if holds_text and run.streams:
                 output.response().text(str(last.text))
-        return _output(graph, state, is_text=_is_message(graph, payload))
+        return results.of(state, driver.thread, is_text=_is_message(graph, payload))
 
     return work
 
@@ -142,7 +147,7 @@ class _Driver:
         if own is not None and type(own) is not InMemorySaver:
             return await asynchronous(own, config)
         saver = await TaskSaver.open(self.run.task, mirror=own)
-        saver.earlier = self.thread.earlier
+        saver.earlier, saver.has_text = self.thread.earlier, self.run.conversation.has_entries
         if own is not None:
             await take_over_newer(saver, own, config)
         return saver
@@ -212,21 +217,3 @@ def _thread_id(task: RunningTask) -> str:
     if not task.id:
         return secrets.token_hex(16)  # no later message can continue the thread
     return f"{task.id} {task.message.sealed_id} {task.message.sender}" if task.message.sender else task.id
-
-
-def _output(graph: Graph, state: StateSnapshot, *, is_text: bool) -> Any:
-    """The output of a finished graph as JSON values."""
-    channels = graph.output_channels
-    values = (
-        state.values if isinstance(channels, str) else {name: state.values[name] for name in channels if name in state.values}
-    )
-    if not (is_text and values.get(MESSAGES)):
-        return to_jsonable_python(values)
-    last, structured = values[MESSAGES][-1], values.get("structured_response")
-    if structured is not None and isinstance(last, ToolMessage) and last.name not in _tool_names(graph):
-        return to_jsonable_python(structured)  # the message only confirms it
-    return str(last.text)
-
-
-def _tool_names(graph: Graph) -> set[str]:
-    return {name for node in tool_nodes(graph) for name in node.tools_by_name}

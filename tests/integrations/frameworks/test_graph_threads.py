@@ -1,5 +1,6 @@
 """What only LangGraph has: thread state, subgraphs, parallel nodes, and parts without `async`."""
 
+import json
 import operator
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -18,6 +19,7 @@ from langgraph.types import interrupt
 
 import mq9
 from mq9.integrations.langgraph import graph_worker
+from mq9.integrations.langgraph.checkpoints import decode, encode
 from mq9.integrations.langgraph.earlier_items import EarlierItems
 from mq9.testing import simulate
 from tests.integrations.frameworks.model_server import ModelServer, plan
@@ -68,6 +70,27 @@ async def test_thread_state_continues(kind: str, shared_server: ServerProcess) -
             graph = StateGraph(MessagesState).add_node("inner", graph).add_edge(START, "inner").compile()
         async with chat_with(shared_server, graph_worker(graph)) as say:
             assert [(await say("hi"))[0] for _ in range(4)] == ["1 0 0", "3 1 1", "5 2 2", "7 3 3"]
+
+
+@pytest.mark.parametrize(("earlier_messages", "count"), [(None, 12), (True, 12), (False, 2)])
+async def test_result_can_omit_earlier_turns(
+    earlier_messages: bool | None, count: int, shared_server: ServerProcess, caplog: pytest.LogCaptureFixture
+) -> None:
+    graph = StateGraph(MessagesState).add_node("count", lambda state: {"messages": [("ai", str(len(state["messages"])))]})
+    work = graph_worker(graph.add_edge(START, "count").compile(), earlier_messages=earlier_messages)
+    async with chat_with(shared_server, work) as say:
+        results = [(await say({"messages": [["user", "hi"]]}))[0]["messages"] for _ in range(7)]
+    assert len(results[5]) == count
+    assert [each["content"] for each in results[5][-2:]] == ["hi", "11"]
+    assert caplog.text.count("earlier_messages=False") == (earlier_messages is None)
+
+
+@pytest.mark.parametrize(
+    "value", ["crème 茶 \U0001f375", "a\\nb \\x41 \\\\ \\N{DASH} \\\n\0\\", b"\\\xff\xc3\\", bytes(range(256))]
+)
+def test_checkpoint_as_text_has_the_same_value(value: Any) -> None:
+    serde = InMemorySaver().serde
+    assert decode(serde, json.loads(json.dumps(encode(serde, [value, 92], as_text=True)))) == [value, 92]
 
 
 async def test_entrypoint_gets_its_previous_value(shared_server: ServerProcess) -> None:
