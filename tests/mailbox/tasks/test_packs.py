@@ -144,8 +144,8 @@ def test_packed_and_unpacked_tasks_are_evicted() -> None:
         desk.check_nothing_stays()
 
 
-def test_message_that_needs_room_does_not_free_the_same_rows_twice() -> None:
-    """It makes the reclaimer pack at once, and then looks for tasks to trim."""
+def test_full_mailbox_frees_no_row_twice() -> None:
+    """A message that needs room makes the reclaimer pack at once, and then looks for tasks to trim."""
     with TightDesk() as desk:
         for number in range(3):
             good(desk.store(desk.begin(session="talk"), "first", step(noise(20_000, number)), state="completed", result=1))
