@@ -81,7 +81,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
 8. EVICTED_TASKS: a finished task can lose its steps and its result. Brokers of level 7 would repeat the steps in a retry.
    RESUMED_TASKS: a task of a task group can end twice, and a subtask has its round. Brokers of level 7 would miscount the group.
    JOURNALS: a task has a journal format, a pause and freed steps. Brokers of level 7 would give it to any worker.
-   CONVERSATIONS: history entries, queues of turns and claims of model calls. Brokers of level 7 would accept forged entries.
+   CONVERSATIONS: history entries, turn queues, usage claims and packed tasks. Brokers of level 7 would accept forged entries.
    TENANT_ADDRESSES: the default address of an agent in a tenant has the hash of its short name. Level 7 hashes the full one.
    AGENT_INSTANCES: an agent has a row for each of several instances. Brokers of level 7 would leave them behind.
    AGENT_LEASES: heartbeats stay in memory, with a row for each agent. Brokers of level 7 would expire it, and know no KEEPALIVE.
