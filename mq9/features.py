@@ -85,6 +85,7 @@ Add the level to the list below, and compare the level of the cluster with it wh
    TENANT_ADDRESSES: the default address of an agent in a tenant has the hash of its short name. Level 7 hashes the full one.
    AGENT_INSTANCES: an agent has a row for each of several instances. Brokers of level 7 would leave them behind.
    AGENT_LEASES: heartbeats stay in memory, with a row for each agent. Brokers of level 7 would expire it, and know no KEEPALIVE.
+   OWNER_BATCHES: one request asks for the owners of several addresses. Brokers of level 7 would read only the first.
    ROUTING: pins and tasks record the agent for a capability. Brokers of level 7 know neither the rows nor the requests.
    OUTPUT_LABELS: live output has types and sources. Brokers of level 7 would lose them in the middle of a stream.
    TASK_LABELS: tasks have an index, hold places of keys, and pass their deletion on. Brokers of level 7 would leave rows behind.
@@ -171,6 +172,7 @@ CONVERSATIONS: Final = 8
 TENANT_ADDRESSES: Final = 8
 AGENT_INSTANCES: Final = 8
 AGENT_LEASES: Final = 8
+OWNER_BATCHES: Final = 8
 ROUTING: Final = 8
 OUTPUT_LABELS: Final = 8
 TASK_LABELS: Final = 8

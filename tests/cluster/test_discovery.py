@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +11,13 @@ import msgspec
 import pytest
 
 from broker_node.registry.clients import MailboxOwner
+from broker_node.storage.interface import Batch, Table
 from mq9.errors import Mq9Error, NotFound, RequestError
+from mq9.features import OWNER_BATCHES
 from mq9.protocol.address import hash_token
 from mq9.v1 import peer_pb2 as wire
 from tests.cluster.discovery_cluster import SLOTS, DiscoveryCluster
+from tests.cluster.memory_links import MemoryLink
 
 FRUIT = ("apples", "pears", "cherries", "plums", "quinces", "figs")
 
@@ -295,6 +299,54 @@ def test_owner_is_unknown_while_agents_are_out_of_reach(nodes: DiscoveryCluster)
     assert (find("geo.inbox"), find("nowhere")) == (True, False)
     nodes.network.leave(leader.name)
     assert find("geo.inbox") == "?"
+
+
+def find_owners(nodes: DiscoveryCluster, addresses: list[str]) -> tuple[list[bytes | None], int]:
+    """Look up all addresses in one turn. Returns the hashes of their owners, and the number of requests to each broker."""
+    sizes: list[int] = []
+    responder = nodes["b"].coordinator
+
+    def on_batch(link: MemoryLink, batch: wire.PeerBatch) -> None:
+        sizes.append(len(batch.discovers))
+        responder.on_requests(link, batch.discovers)
+
+    nodes.network.nodes["b"].on_batch = on_batch
+    owners: dict[int, MailboxOwner | None] = {}
+    for position, address in enumerate(addresses):
+        nodes["a"].coordinator.find_mailbox_owner(address, partial(owners.__setitem__, position))
+    nodes.loop.run_until(lambda: len(owners) == len(addresses))
+    return [owner and owner.owner_hash for _, owner in sorted(owners.items())], sum(sizes)
+
+
+def register_owners(nodes: DiscoveryCluster, count: int) -> list[bytes | None]:
+    """Agents with the mailboxes box.0, box.1, ... Returns the hashes of their tokens."""
+    tokens = [f"{number}-{'x' * 20}" for number in range(count)]
+    nodes.register_all({"name": f"agent{number}", "mailbox": f"box.{number}~{token}"} for number, token in enumerate(tokens))
+    return [hash_token(token.encode()) for token in tokens]
+
+
+@pytest.mark.parametrize(("level", "requests"), [(OWNER_BATCHES, 1), (OWNER_BATCHES - 1, 9)])
+def test_lookups_of_one_turn_share_a_request_and_each_gets_its_owner(nodes: DiscoveryCluster, level: int, requests: int) -> None:
+    hashes = register_owners(nodes, 6)
+    nodes["a"].feature_level = level
+    addresses = ["nowhere", *(f"box.{number}" for number in range(6)), "elsewhere", "box.0"]
+    assert find_owners(nodes, addresses) == ([None, *hashes, None, hashes[0]], requests)
+
+
+def test_damaged_registration_hides_no_other_owner(nodes: DiscoveryCluster) -> None:
+    hashes = register_owners(nodes, 9)
+    leader, batch = nodes.leader("agent0"), Batch()
+    assert len(leader.registry.table) > 1
+    batch.put(Table.AGENT, leader.registry.table.by_name["agent0"].key, b"damaged")
+    leader.store.commit(batch)
+    assert find_owners(nodes, [f"box.{number}" for number in range(9)])[0] == [None, *hashes[1:]]
+
+
+def test_lookup_ends_when_its_broker_stops(nodes: DiscoveryCluster) -> None:
+    owners: list[MailboxOwner | None] = []
+    nodes["a"].coordinator.find_mailbox_owner("nowhere", owners.append)
+    nodes.kill("a")
+    assert owners == [None]
 
 
 # --- Agents named by their mailbox ------------------------------------------------------------------------------

@@ -29,10 +29,11 @@ from broker_node.base.callbacks import Done
 from broker_node.base.holdings import holds
 from broker_node.base.loop_hooks import Cancellable, LoopHooks
 from broker_node.cluster.discovery.fit import ClusterFit
+from broker_node.cluster.discovery.owners import OwnerLookups
 from broker_node.cluster.discovery.query import DiscoverQuery
-from broker_node.cluster.discovery.responder import DiscoveryResponder, unpack_slots
+from broker_node.cluster.discovery.responder import DiscoveryResponder, Replies
 from broker_node.cluster.view import ClusterView, PeerLink
-from broker_node.registry.clients import NOBODY, MailboxOwner, OnMailboxOwner, Registrant
+from broker_node.registry.clients import NOBODY, Registrant
 from broker_node.registry.discovery import OnReply
 from broker_node.registry.fit.by_discover import fit_in_order, fit_with_older_brokers
 from broker_node.registry.fit.query import Fit, FitQuery, OnFit
@@ -52,12 +53,6 @@ RETRY_S: Final = 0.05  # before RANK is repeated for slots that no broker has co
 QUERIES_MAX: Final = 1000  # concurrent DISCOVERs of this broker's clients
 
 OnDiscovered = Callable[[wire.Discovered | None], None]
-Replies = Sequence[wire.Discovered | None]  # None: the broker did not reply in time
-
-
-def _slots_in(replies: Replies) -> set[int]:
-    """The slots whose agents the brokers have searched."""
-    return {slot for reply in replies if reply is not None for slot in unpack_slots(reply.slots)}
 
 
 @holds(for_requests="_in_flight _retries queries_in_progress")
@@ -72,6 +67,8 @@ class DiscoveryCoordinator:
         self.hooks = hooks
         self.rankings: RankingCache[AgentRef] = RankingCache()
         self.responder = DiscoveryResponder(registry, view.may_serve)
+        self._owners = OwnerLookups(view, hooks, self.request_from_all)
+        self.find_mailbox_owner = self._owners.find
         self.queries_in_progress = 0
         self.is_closed = False
         self._numbers = count(1)
@@ -135,22 +132,6 @@ class DiscoveryCoordinator:
                 done(from_reply(reply.error, reply.text) if reply.error else None)
 
         self.request_from_all(wire.Discover(kind=wire.Discover.FIND, names=[body.name]), on_found)
-
-    def find_mailbox_owner(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
-        """See `Agents`. The agent can be on any broker, because its name can differ from its mailbox."""
-
-        def on_found(replies: Replies) -> None:
-            owners = [
-                MailboxOwner(reply.items[0], reply.names[0], reply.orders[0] if reply.orders else 0)  # older brokers send no time
-                for reply in replies
-                if reply is not None and reply.items
-            ]
-            if on_unknown is not None and not owners and len(_slots_in(replies)) < self.view.slots:
-                on_unknown()
-            else:
-                done(min(owners, key=lambda owner: owner.order, default=None))
-
-        self.request_from_all(wire.Discover(kind=wire.Discover.OWNER, names=[address]), on_found)
 
     def _check_load(self) -> None:
         if self.queries_in_progress >= QUERIES_MAX:
@@ -251,6 +232,7 @@ class DiscoveryCoordinator:
     def close(self) -> None:
         """Reply to all clients with what is known. The registry is closed before."""
         self.is_closed = True
+        self._owners.flush()
         for number in list(self._in_flight):
             self._on_reply(number, None)
         while self._retries:

@@ -14,7 +14,8 @@ from mq9.errors import Mq9Error, error, from_reply
 from mq9.v1 import peer_pb2 as wire
 
 if TYPE_CHECKING:
-    from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator, Replies
+    from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
+    from broker_node.cluster.discovery.responder import Replies
 
 
 class ClusterFit:

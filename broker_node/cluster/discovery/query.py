@@ -21,7 +21,8 @@ from mq9.limits import DISCOVER_SHOW_S
 from mq9.v1 import peer_pb2 as wire
 
 if TYPE_CHECKING:
-    from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator, Replies
+    from broker_node.cluster.discovery.coordinator import DiscoveryCoordinator
+    from broker_node.cluster.discovery.responder import Replies
 
 KEYWORD: Final = "keyword"
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 
 import msgspec
@@ -23,6 +23,7 @@ from mq9.v1 import peer_pb2 as wire
 log = logging.getLogger("mq9.registry")
 
 Reply = Callable[[wire.Discovered], None]
+Replies = Sequence[wire.Discovered | None]  # None: the broker did not reply in time
 
 
 class DiscoveryResponder:
@@ -74,7 +75,8 @@ class DiscoveryResponder:
                 reply.names.append(agent.name)
                 reply.orders.append(agent.order)
         elif request.kind == wire.Discover.OWNER:
-            self._registry.find_mailbox_owner(request.names[0], partial(_add_owner, reply))
+            for position, address in enumerate(request.names):
+                self._registry.find_mailbox_owner(address, partial(_add_owner, reply, position))
         return reply
 
     def _rank(self, request: wire.Discover, reply: Reply) -> None:
@@ -131,8 +133,9 @@ def _weighed(request: wire.Discover, terms: Frequencies) -> wire.Discovered:
     )
 
 
-def _add_owner(reply: wire.Discovered, owner: MailboxOwner | None) -> None:
+def _add_owner(reply: wire.Discovered, position: int, owner: MailboxOwner | None) -> None:
     if owner is not None:
+        reply.sizes.append(position)
         reply.items.append(owner.owner_hash)
         reply.names.append(owner.account)
         reply.orders.append(owner.order)

@@ -1,0 +1,94 @@
+"""Finds the agents that have reserved the addresses of missing mailboxes (commands/agent_mailboxes.py).
+
+The agent can be on any broker, because its name can differ from its mailbox. Each new agent causes several such lookups, so those
+of one turn of the event loop share one OWNER request to each broker.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from broker_node.base.holdings import holds
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.cluster.discovery.responder import Replies, unpack_slots
+from broker_node.cluster.view import ClusterView
+from broker_node.registry.clients import MailboxOwner, OnMailboxOwner
+from mq9.features import OWNER_BATCHES
+from mq9.v1 import peer_pb2 as wire
+
+log = logging.getLogger("mq9.registry")
+
+BATCH_MAX: Final = 128  # lookups; their callbacks run in one turn
+
+RequestFromAll = Callable[[wire.Discover, Callable[[Replies], None]], None]
+
+
+class _Lookup(NamedTuple):
+    address: str
+    done: OnMailboxOwner
+    on_unknown: Callable[[], None] | None
+
+
+@holds(for_requests="_waiting")
+class OwnerLookups:
+    """The lookups of this broker. Those of one batch end in the order of their calls."""
+
+    def __init__(self, view: ClusterView, hooks: LoopHooks, request_from_all: RequestFromAll) -> None:
+        self._view = view
+        self._hooks = hooks
+        self._request_from_all = request_from_all
+        self._waiting: list[_Lookup] = []
+
+    def find(self, address: str, done: OnMailboxOwner, on_unknown: Callable[[], None] | None = None) -> None:
+        """See `Agents.find_mailbox_owner`."""
+        self._waiting.append(_Lookup(address, done, on_unknown))
+        if len(self._waiting) >= BATCH_MAX or self._view.feature_level < OWNER_BATCHES:
+            self.flush()
+        elif len(self._waiting) == 1:
+            self._hooks.call_soon(self.flush)
+
+    def flush(self) -> None:
+        """Send the waiting lookups."""
+        batch, self._waiting = self._waiting, []
+        if batch:
+            self._send(batch)
+
+    def _send(self, batch: list[_Lookup]) -> None:
+        request = wire.Discover(kind=wire.Discover.OWNER, names=[lookup.address for lookup in batch])
+        self._request_from_all(request, partial(self._on_replies, batch))
+
+    def _on_replies(self, batch: list[_Lookup], replies: Replies) -> None:
+        received = [reply for reply in replies if reply is not None]
+        if len(batch) > 1 and any(reply.error not in ("", "UNAVAILABLE") for reply in received):
+            for lookup in batch:  # one damaged registration must not hide the owners of the other addresses
+                self._send([lookup])
+            return
+        owners = _first_owners(received)
+        for position, lookup in enumerate(batch):
+            try:
+                self._complete(lookup, owners.get(position), received)
+            except Exception:  # a bug in one request must not leave the others without a reply
+                log.exception("a bug after the lookup of a mailbox owner")
+
+    def _complete(self, lookup: _Lookup, owner: MailboxOwner | None, replies: list[wire.Discovered]) -> None:
+        if owner is None and lookup.on_unknown is not None and not self._cover_all_slots(replies):
+            lookup.on_unknown()
+        else:
+            lookup.done(owner)
+
+    def _cover_all_slots(self, replies: list[wire.Discovered]) -> bool:
+        return len({slot for reply in replies for slot in unpack_slots(reply.slots)}) >= self._view.slots
+
+
+def _first_owners(replies: list[wire.Discovered]) -> dict[int, MailboxOwner]:
+    """The owner of the oldest reservation, by the position of its address in the request."""
+    owners: dict[int, MailboxOwner] = {}
+    for reply in replies:
+        positions, orders = reply.sizes or [0], reply.orders or [0]  # older brokers get one address, and omit these fields
+        for position, owner_hash, account, order in zip(positions, reply.items, reply.names, orders, strict=False):
+            if position not in owners or order < owners[position].order:
+                owners[position] = MailboxOwner(owner_hash, account, order)
+    return owners
