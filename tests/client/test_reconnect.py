@@ -179,3 +179,34 @@ async def test_client_works_after_a_cancelled_call(client: mq9.Client, box: mq9.
         await waiting
     assert not client._connection.exchange.is_waiting
     await client.send(box, b"x")
+
+
+class PausedLoop(asyncio.SelectorEventLoop):
+    """Its clock jumps, as after a long garbage collection in another thread."""
+
+    paused_s = 0.0
+
+    def time(self) -> float:
+        return super().time() + self.paused_s
+
+    async def pause(self, seconds: float) -> None:
+        self.paused_s += seconds
+        for _ in range(3):  # until a task that has slept continues
+            await asyncio.sleep(0)
+
+
+def test_pause_of_the_client_is_no_silence_of_its_broker(shared_server: ServerProcess) -> None:
+    async def run(loop: PausedLoop) -> None:
+        async with Proxy(shared_server.port) as proxy, mq9.connect(proxy.url, timeout_s=10_000, silence_s=1000) as client:
+            mailbox = await client.mailbox_create(ttl_s=600)
+            await loop.pause(1000)
+            fetch = asyncio.create_task(client.fetch(mailbox, max_wait_s=20))
+            await loop.pause(1000)  # the client sends a PING
+            await loop.pause(1000)  # the PONG is still in the proxy
+            await client.send(mailbox, "text")
+            await fetch
+            assert client.generation == 1
+
+    loop = PausedLoop()
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(run(loop))

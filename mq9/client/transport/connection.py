@@ -309,7 +309,8 @@ class Connection:
             if link.received != received or link.lost.done() or not self.exchange.is_waiting:
                 continue
             link.ping()
-            await asyncio.sleep(silence_s)
+            for _ in range(2):  # a pause of this process, such as a garbage collection, can end one sleep before the PONG is read
+                await asyncio.sleep(silence_s / 2)
             if link.received == received and not link.lost.done():
                 log.warning("no response from %s; reconnecting", self.dialer.where)
                 link.abort()
