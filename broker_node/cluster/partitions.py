@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import sys
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.cluster")
 
 COLLECT_AFTER_S: Final = 60.0  # a collection of all objects stops a large broker for a tenth of a second, so many slots share one
+# Blocks of Python's allocator; an empty broker has about 400,000. With more, that collection could outlast the lease, which
+# closes all partitions, and so causes the next collection.
+COLLECT_BLOCKS_MAX: Final = 1_500_000
 
 
 class SlotLeader(Protocol):
@@ -140,9 +144,10 @@ class ServedPartitions:
 
     def _free_closed(self) -> None:
         """Closed partitions are in reference cycles. Let the next garbage collection examine old objects too, which it otherwise
-        does once an hour (mq9/program.py)."""
+        does once an hour (mq9/program.py). A large broker waits for that."""
         self._will_collect = False
-        gc.unfreeze()
+        if sys.getallocatedblocks() <= COLLECT_BLOCKS_MAX:
+            gc.unfreeze()
 
     # --- For the partitions ---------------------------------------------------------------------------------------
 

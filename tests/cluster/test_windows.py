@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from broker_node.cluster.routing.envelopes import Forward, read_forwards
+from broker_node.cluster.routing.relayed_windows import REPEATS_MAX, ROUND_S
 from broker_node.commands.windows import CREDIT_BYTES
 from mq9.features import OPEN_WINDOWS
 from mq9.testing.broker import InProcessClient, header_block
@@ -113,6 +114,30 @@ def test_a_window_follows_its_mailbox(cluster: InProcessCluster) -> None:
         cluster.move(cluster.slot(box), leader)
     sender.send(box, b"x")
     assert [*seen, *take(client, reply)] == [1, 2, 3, 4]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("former", "leader"), [("a", "b"), ("b", "a")])
+def test_many_windows_follow_their_mailbox_in_rounds(cluster: InProcessCluster, former: str, leader: str) -> None:
+    box = cluster.address_at(former)
+    client, gone = cluster["a"].client(), cluster["a"].client()
+    client.command("MAILBOX.CREATE", {"name": box})
+    replies = [open_window(client, box, 1) for _ in range(2 * REPEATS_MAX + 1)]
+    open_window(gone, box)
+    cluster.run()
+    cluster.move(cluster.slot(box), leader)
+    gone.close()
+    repeat(cluster, client, box, replies.pop(), 0)
+    partition = cluster[leader].partition(cluster.slot(box))
+    assert partition is not None
+    counts = []
+    for _ in range(3):
+        counts.append(len(partition.mailboxes.active[box.encode()].waiters.long_polls))
+        cluster.advance(1.5 * ROUND_S)
+    assert 0 < counts[0] <= REPEATS_MAX < counts[1] <= counts[2] == len(replies)
+    for _ in replies:
+        client.send(box, b"x")
+    assert [len(take(client, reply)) for reply in replies] == [1] * len(replies)
 
 
 def test_a_client_that_has_unsubscribed_loses_no_message(cluster: InProcessCluster) -> None:

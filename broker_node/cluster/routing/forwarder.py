@@ -213,7 +213,10 @@ class Forwarder:
             reason = "the mailbox moves from broker to broker; it is not known whether the request was processed, retry"
             request.reply_error(error("UNAVAILABLE", reason=reason))
             return
-        self.forward(request)
+        if isinstance(request, RelayedWindow):
+            request.repeat()
+        else:
+            self.forward(request)
 
     def send_to_node(self, node: str, request: Forwardable) -> None:
         """Send a request to one broker, whatever it leads."""

@@ -159,6 +159,8 @@ class MailboxRouter:
                 request.reply_moved()
             else:
                 self.forwarder.forward(self._windows.relayed(request))
+        elif self._windows.paused:
+            self._windows.on_served_here(request)
         return partition
 
     def find_partition(self, address: bytes) -> tuple[int, Partition | None]:

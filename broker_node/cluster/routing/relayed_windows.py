@@ -8,10 +8,13 @@
                     forwards the request again     -->
 
 The request is also repeated when the link breaks or the slot moves, so the window follows its slot to the next leader.
+These repetitions are paced: a leader that opened all windows of a shard in one turn of its event loop could not renew its lease,
+and would return them all again.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -28,6 +31,10 @@ from mq9.protocol.message import Fetched
 from mq9.protocol.requests import decode, fetch_decoder
 
 _READY_S: Final = 0.05  # how often the broker looks whether a slow client can take more messages
+REPEATS_MAX: Final = 200  # in one round; they take a leader about 40 ms
+ROUND_S: Final = 0.1
+
+OnWindow = Callable[["RelayedWindow"], None]
 
 
 class RelayedWindows:
@@ -39,22 +46,49 @@ class RelayedWindows:
         self._hooks = hooks
         self._forward = forward
         self._windows: WeakValueDictionary[tuple[int, bytes], RelayedWindow] = WeakValueDictionary()
-        self._paused: set[RelayedWindow] = set()  # their clients are slow
+        self.paused: set[RelayedWindow] = set()  # their clients are slow, or they are in `_repeats`
+        self._repeats: deque[RelayedWindow] = deque()  # for later rounds
+        self._repeated = 0  # in this round
 
     def has_paused(self, client_id: int) -> bool:
-        return any(window.client.id == client_id for window in self._paused)
+        return any(window.client.id == client_id for window in self.paused)
 
     def _continue(self, window: RelayedWindow) -> None:
         """Ask for the next messages, unless the client is gone or slow."""
-        self._paused.discard(window)
+        self.paused.discard(window)
         if not window.reply_to or not window.client.presence.is_connected:
             return
         if not window.client.is_ready():
-            self._paused.add(window)
+            self.paused.add(window)
             self._hooks.call_later(_READY_S, partial(self._continue, window))
             return
         window.deadline_s = 0.0
         self._forward(window)
+
+    def _repeat(self, window: RelayedWindow) -> None:
+        if self._repeated >= REPEATS_MAX:
+            self.paused.add(window)
+            self._repeats.append(window)
+            return
+        if not self._repeated:
+            self._hooks.call_later(ROUND_S, self._begin_round)
+        self._repeated += 1
+        self._forward(window)
+
+    def _begin_round(self) -> None:
+        self._repeated = 0
+        while self._repeats and self._repeated < REPEATS_MAX:
+            window = self._repeats.popleft()
+            self.paused.discard(window)
+            if window.reply_to and window.client.presence.is_connected:
+                self._repeat(window)
+
+    def on_served_here(self, request: Request) -> None:
+        """A request that needs no relay may replace or end a paused window, whose slot has moved to this broker."""
+        former = self._windows.get((request.client.id, request.reply_to))
+        is_for_window = request.command.name == "MSG.FETCH" and b"window" in request.payload
+        if is_for_window and former is not None and former in self.paused:
+            former.reply_to = b""
 
     def relayed(self, request: Request) -> Request:
         """A request of a client, as this broker can forward it. Raises INVALID_REQUEST if another broker knows no windows."""
@@ -69,7 +103,7 @@ class RelayedWindows:
             former.reply_to = b""  # the client replaces or ends it
         if not body.config.window:
             return request
-        window = RelayedWindow(request, body.group_name or "", self._continue)
+        window = RelayedWindow(request, body.group_name or "", self._continue, self._repeat)
         self._windows[key] = window
         return window
 
@@ -77,9 +111,9 @@ class RelayedWindows:
 class RelayedWindow(Request):
     """The request that has opened one of them."""
 
-    __slots__ = ("__weakref__", "_continue", "_has_begun", "_size", "group", "inbox", "is_refused")
+    __slots__ = ("__weakref__", "_continue", "_has_begun", "_repeat", "_size", "group", "inbox", "is_refused")
 
-    def __init__(self, request: Request, group: str, continue_window: Callable[[RelayedWindow], None]) -> None:
+    def __init__(self, request: Request, group: str, continue_window: OnWindow, repeat_window: OnWindow) -> None:
         route = Route(request.subject, request.command, request.argument, request.owner_hash)
         super().__init__(request.broker, request.client, route, request.reply_to, request.header, request.payload)
         self.author, self.is_authorized, self.may_reply = request.author, request.is_authorized, request.may_reply
@@ -90,11 +124,16 @@ class RelayedWindow(Request):
         self._size = request.size
         self.inbox = request.reply_to  # `reply_to` is empty after the end of the window
         self._continue = continue_window
+        self._repeat = repeat_window
 
     @property
     def size(self) -> int:
         """The same while the forwarder counts it, also if the window ends meanwhile."""
         return self._size
+
+    def repeat(self) -> None:
+        """Its slot has left the broker that had it: forward it again, now or soon."""
+        self._repeat(self)
 
     def respond_messages(self, messages: list[Fetched], fence: str) -> None:
         """The other broker has leased these messages to the client, perhaps just before the end of the window."""
