@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
+from anyio.lowlevel import checkpoint
 
 import mq9
 from tests.client.proxy import Proxy
@@ -192,7 +193,7 @@ class PausedLoop(asyncio.SelectorEventLoop):
     async def pause(self, seconds: float) -> None:
         self.paused_s += seconds
         for _ in range(3):  # until a task that has slept continues
-            await asyncio.sleep(0)
+            await checkpoint()
 
 
 def test_pause_of_the_client_is_no_silence_of_its_broker(shared_server: ServerProcess) -> None:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
+from anyio.lowlevel import checkpoint
 
 from mq9.client.requests.turns import AT_ONCE, AT_ONCE_MIN, AT_ONCE_PER_LOOP, Turns
 from mq9.client.transport.connection import Connection
@@ -51,7 +52,7 @@ class Program:
 
 async def run_ready() -> None:
     for _ in range(5):
-        await asyncio.sleep(0)
+        await checkpoint()
 
 
 @pytest.fixture

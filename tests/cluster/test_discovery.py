@@ -326,7 +326,7 @@ def register_owners(nodes: DiscoveryCluster, count: int) -> list[bytes | None]:
 
 
 @pytest.mark.parametrize(("level", "requests"), [(OWNER_BATCHES, 1), (OWNER_BATCHES - 1, 9)])
-def test_lookups_of_one_turn_share_a_request_and_each_gets_its_owner(nodes: DiscoveryCluster, level: int, requests: int) -> None:
+def test_lookups_of_one_turn_share_a_request(nodes: DiscoveryCluster, level: int, requests: int) -> None:
     hashes = register_owners(nodes, 6)
     nodes["a"].feature_level = level
     addresses = ["nowhere", *(f"box.{number}" for number in range(6)), "elsewhere", "box.0"]
