@@ -31,6 +31,7 @@ COLLECT_AFTER_S: Final = 60.0  # a collection of all objects stops a large broke
 # Blocks of Python's allocator; an empty broker has about 400,000. With more, that collection could outlast the lease, which
 # closes all partitions, and so causes the next collection.
 COLLECT_BLOCKS_MAX: Final = 1_500_000
+AGENTS_LOADED_PER_S: Final = 5000  # by a broker under load; an idle one is several times as fast
 
 
 class SlotLeader(Protocol):
@@ -119,6 +120,10 @@ class ServedPartitions:
         self._host.memory.drop(shard)
         self._host.outputs.drop_shard(shard)
 
+    def takeover_s(self) -> int:
+        """About how long another broker would be busy with loading the agents of this one."""
+        return len(self._broker.registry.table) // AGENTS_LOADED_PER_S
+
     def close(self, slot: int, *, keeps_memory: bool = False) -> None:
         """Stop serving the shard that begins with this slot. `keeps_memory`: its slots will probably open here again."""
         leader = self._leaders.pop(slot, None)
@@ -140,7 +145,7 @@ class ServedPartitions:
             partition.save_parts()
         shard = self._leaders[slot].shard
         self.close(slot, keeps_memory=True)
-        self._broker.registry.unload_shard(shard)
+        self._broker.registry.unload_shard(shard, may_return=True)
 
     def _free_closed(self) -> None:
         """Closed partitions are in reference cycles. Let the next garbage collection examine old objects too, which it otherwise

@@ -20,7 +20,7 @@ from typing import Final, Generic, TypeVar
 from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
 from broker_node.registry.pulses import HELD_MS, NEVER_MS, Lease, Pulse
-from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report
+from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report, checksum_of
 from broker_node.registry.requests import DiscoverParams, status_matches
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster, instance_of
 from broker_node.registry.roster import UNAVAILABLE as UNAVAILABLE  # noqa: PLC0414  # with the other statuses
@@ -53,6 +53,7 @@ class Agent:
     account: str = ""  # the user or network that registered the agent last
     mailbox_order: int = _NO_ORDER  # see Registration; _NO_ORDER: the agent does not own the address
     revision: int = 0
+    checksum: int = 0  # of its card
     created_ms: int = 0
     last_seen_ms: int = 0  # without the heartbeats of its leases: see `seen_ms`
     ttl_s: int = 0
@@ -82,6 +83,7 @@ class Agent:
         self.owner_hash = registration.owner_hash
         self.account = intern(registration.account)
         self.revision = registration.revision
+        self.checksum = checksum_of(registration.body, registration.tenant_prefix)
         self.instance = instance_of(registration)
         self.signing_keys = tuple(map(intern, registration.signing_keys))
         self.created_ms = registration.created_ms

@@ -30,4 +30,5 @@ CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this br
 def log_failure(failure: Mq9Error | None) -> None:
     """Log errors of writes that no client waits for. After a restart, the registry does these writes again."""
     if failure is not None:
-        log.warning("the registry could not store a change: %s", failure.text)
+        level = logging.DEBUG if failure.code == "UNAVAILABLE" else logging.WARNING  # the next leader repeats it
+        log.log(level, "the registry could not store a change: %s", failure.text)

@@ -131,9 +131,9 @@ class Indexer:
     def load(self, stored: Mapping[int, tuple[bytes, int]]) -> None:
         """Start to make stored agents searchable.
 
-        `load_step` continues, so that other jobs can run in between.
+        `load_step` continues, so that other jobs can run in between. Parked documents are searchable already.
         """
-        self._unloaded.update(stored)
+        self._unloaded.update({doc: place for doc, place in stored.items() if doc not in self._docs})
         self._loads += 1
         if not self._model_id and self.engine.embedder is not None:
             self._model_id = self.engine.embedder.model_id

@@ -39,6 +39,7 @@ from broker_node.registry.held_names import HeldNames, is_owner, name_order, ref
 from broker_node.registry.instances import Change, Instances
 from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
 from broker_node.registry.liveness import Liveness, Rights
+from broker_node.registry.parked_documents import ParkedDocuments
 from broker_node.registry.pulses import Pulse, Renewal
 from broker_node.registry.records import ACTIVE, Hold, Registration, Report, pack, pulse_key, report_key
 from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
@@ -162,7 +163,8 @@ class Registry:
         self._pending_bytes = Shares(PENDING_BYTES_MAX)
         self._expired: dict[str, Agent] = {}  # by name: expired agents that still have rows
         self._moves = SlotMoves(self._drop_slot, call_soon_threadsafe)
-        self.after_moves = self._moves.then
+        self.after_moves, self.is_moving = self._moves.then, self._moves.is_moving
+        self._parked = ParkedDocuments()
         self._damaged: set[int] = set()  # slots that are not loaded, because another broker has an intact copy
         self.unknown_keys = UnknownKeys(self.table, store, clock, self._open_commit, host.verify)
 
@@ -185,29 +187,33 @@ class Registry:
     ) -> None:
         """Load the agents of the slots that this broker leads from now on, in steps. Slots that are loaded stay as they are.
 
-        A command for an agent loads its slot at once; searches wait until the agents are searchable. Agents could not report
-        while the slot had no leader, so the time for their heartbeats starts again.
+        A command for an agent loads its slot at once if it can; searches wait until the agents are searchable. Agents could
+        not report while the slot had no leader, so the time for their heartbeats starts again.
         """
         for slot in slots:
             if slot not in self.slots:
                 self._moves.arriving[slot] = partial(self._load_slot, slot, on_damaged, has_intact_replica)
         self._moves.step()
 
-    def unload_shard(self, slots: Iterable[int]) -> None:
+    def unload_shard(self, slots: Iterable[int], *, may_return: bool = False) -> None:
         """Drop the agents of slots that another broker may lead, in steps. A split or a merge does not need this.
 
-        Clients with a pending REGISTER receive UNAVAILABLE and retry.
+        Clients with a pending REGISTER receive UNAVAILABLE and retry. With `may_return`, the search documents stay
+        until the slot is loaded, or unloaded without it.
         """
         for slot in slots:
             self._moves.arriving.pop(slot, None)
             self._damaged.discard(slot)
+            if may_return:
+                self._parked.reserve(slot)
+            else:
+                self._remove_documents(self._parked.release(slot))
             if self.slots.pop(slot, None) is not None:
                 self._moves.leaving.add(slot)
         leaving = self._moves.leaving
         self._staged = {name: change for name, change in self._staged.items() if self._slot_of(name) not in leaving}
         for pending in [pending for pending in self._in_progress if self._slot_of(pending.agent.name) in leaving]:
-            self.background.submit(RemoveJob([pending.doc]))
-            self._finish(pending)
+            self._abandon(pending)
             pending.is_cancelled = True
             pending.done(error("UNAVAILABLE", reason="the slot of this agent has moved to another broker"), "")
         self._moves.step()
@@ -225,6 +231,7 @@ class Registry:
             self._damaged.add(slot)
         elif loaded is not None:
             self._damaged.discard(slot)
+            self._remove_documents(self._parked.release(slot, loaded.agents))
             self._load(loaded)
             self.slots[slot] = next(self._load_ids)
         for each in failures:
@@ -235,18 +242,27 @@ class Registry:
         """Returns the number of its agents."""
         self._moves.leaving.remove(slot)
         prefix = _U16.pack(slot)
-        docs = [agent.doc for agent in self.table.drop_slot(prefix)]
+        agents = self.table.drop_slot(prefix)
         self.held.drop_slot(prefix)
         self._expired = {name: agent for name, agent in self._expired.items() if not agent.key.startswith(prefix)}
+        self._remove_documents(self._parked.park(slot, agents))
+        return len(agents)
+
+    def _remove_documents(self, docs: list[int]) -> None:
         if docs:
             self.background.submit(RemoveJob(docs))
-        return len(docs)
+
+    def _abandon(self, pending: _Pending) -> None:
+        """A registration does not become active. With an unchanged card, its document is that of the active one."""
+        self._finish(pending)
+        if pending.doc not in self.table.by_doc:
+            self._remove_documents([pending.doc])
 
     def _prepare_slot(self, name: str) -> None:
         """A command needs the agent with this name now. Raises UNAVAILABLE."""
         slot = self._slot_of(name)
-        if slot in self._moves.arriving:
-            self._moves.arriving.pop(slot)()
+        if slot in self._moves.arriving and not self._moves.load_now(slot):
+            raise error("UNAVAILABLE", reason="the broker is loading the agents of this slot, retry")
         if slot in self._damaged:
             raise error("UNAVAILABLE", reason="the slot of this agent is moving to a broker with an intact copy, retry")
 
@@ -255,7 +271,7 @@ class Registry:
         for key, hold in loaded.holds.items():
             self.held.add(key, hold, now_ms)
         for agent in agents:
-            agent.doc = next(self._docs)
+            agent.doc = agent.doc or next(self._docs)
             self.liveness.resume(agent, now_ms)
             since_ms = max(agent.last_seen_ms, now_ms if agent.pulse is None else agent.pulse.resumed_ms)
             agent.expect_instances(since_ms)
@@ -264,9 +280,7 @@ class Registry:
         self.table.load(agents, now_ms)
         self.unknown_keys.add(agents)
         self.expire()
-        current = {
-            agent.doc: (agent.key, checksum) for agent, checksum in zip(agents, loaded.checksums, strict=True) if not agent.gone
-        }
+        current = {agent.doc: (agent.key, agent.checksum) for agent in agents if not agent.gone}
         if current:
             self.background.submit(LoadJob(current))
 
@@ -738,8 +752,7 @@ class Registry:
         if pending.is_cancelled:
             return
         if failure is not None:
-            self._finish(pending)
-            self.background.submit(RemoveJob([pending.doc]))
+            self._abandon(pending)
             pending.done(failure, "")
             return
         pending.is_stored = True
@@ -757,8 +770,7 @@ class Registry:
         if not (pending.is_stored and pending.is_indexed):
             return
         if pending.agent.is_unregistering:
-            self._finish(pending)
-            self.background.submit(RemoveJob([pending.doc]))
+            self._abandon(pending)
         elif pending.agent.gone:
             # The previous registration has expired. If the body is the same, so is the document, and the
             # indexes have removed it.

@@ -24,7 +24,6 @@ from broker_node.registry.records import (
     Record,
     Registration,
     Report,
-    checksum_of,
     decode,
     hold_decoder,
     hold_key,
@@ -124,7 +123,6 @@ class Loaded(NamedTuple):
     """The result of `load`."""
 
     agents: list[Agent]
-    checksums: list[int]  # of their cards
     holds: dict[bytes, Hold]  # by the key of the agent
 
 
@@ -134,7 +132,6 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
     It calls `on_damaged` for each damaged record.
     """
     agents: list[Agent] = []
-    checksums: list[int] = []
     holds: dict[bytes, Hold] = {}
     start, stop = slot, slot + b"\xff" * 8
     while rows := store.scan(Table.AGENT, start, stop, ROWS_PER_SCAN, BYTES_PER_SCAN):
@@ -146,7 +143,6 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                     agent.apply_registration(registration)
                     agent.size_bytes = len(value)
                     agents.append(agent)
-                    checksums.append(checksum_of(registration.body, registration.tenant_prefix))
                 elif key == hold_key(key[:-2]) and is_registration(key[:-2]):
                     holds[key[:-2]] = decode(hold_decoder, key, value)
                 elif agents and key == pulse_key(agents[-1].key):
@@ -165,7 +161,7 @@ def load(store: Store, slot: bytes = b"", on_damaged: OnDamaged = ignore_result)
                 log.warning("a record of an agent is ignored: %s", failure)
                 on_damaged(failure)
         start = rows[-1][0] + b"\0"
-    return Loaded(agents, checksums, holds)
+    return Loaded(agents, holds)
 
 
 class Claim(NamedTuple):

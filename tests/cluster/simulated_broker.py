@@ -186,6 +186,7 @@ class Broker:
         self.is_up = True
         self.store = world.stores[name]
         self.sync_s = 0.0  # how long a commit blocks this broker
+        self.agents_load_s = 0  # how long a takeover of its agents would be
         self.clock = Clock(world)
         self.session = Session(self)
         self.lag_s = 0.0  # how much later than others it learns of changes
@@ -284,6 +285,9 @@ class Broker:
         if slot not in self.memory and self.world.last_leaders.get(slot) is leader:
             raise InvariantError(f"{self.name} has lost the memory mailboxes of slot {slot} without a change of the leader")
         self.memory[slot] = self.world.last_leaders[slot] = leader
+
+    def takeover_s(self) -> int:
+        return self.agents_load_s
 
     def drop_memory(self, shard: range) -> None:
         for slot in shard:

@@ -90,6 +90,9 @@ class SingleReplicator:
     def pause(self, slot: int) -> None:
         self.close(slot)
 
+    def takeover_s(self) -> int:
+        return 0
+
     def drop_memory(self, shard: range) -> None:
         """There are no mailboxes in memory."""
 

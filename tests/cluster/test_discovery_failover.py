@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from broker_node.cluster.routing.keepalives import Keepalives, Renewed
+from broker_node.registry.clients import Registrant
+from broker_node.registry.pulses import Renewal
+from broker_node.registry.slot_moves import AGENTS_AHEAD_MAX, AGENTS_PER_TURN, SlotMoves
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import slot_of
 from mq9.errors import UnavailableError
@@ -184,6 +190,70 @@ def test_pending_registration_fails_when_the_slot_moves(nodes: DiscoveryCluster)
     nodes.register("a", description="pears")
     assert first.names(text="pears") == ["a"]
     assert first.names(text="apples") == []
+
+
+def test_pause_keeps_the_documents_of_unchanged_cards(nodes: DiscoveryCluster) -> None:
+    """Without a lease, one REGISTER is abandoned, and another one is stored although its client has got an error."""
+    first, slot = nodes.leader("a"), slot_of(b"a", SLOTS)
+    other = next(name for number in range(10_000) if slot_of((name := f"b{number}").encode(), SLOTS) == slot)
+    nodes.register("a", description="apples")
+    nodes.register(other, description="pears")
+    doc = first.registry.table.by_name["a"].doc
+    first.send("register", {"name": other, "description": "figs"})
+    first.send("register", {"name": "a", "description": "apples"})
+    first.registry.unload_shard([slot], may_return=True)
+    first.run_until_indexed()
+    first.registry.load_shard([slot])
+    assert first.registry.table.by_name["a"].doc == doc
+    assert [first.names(text=each) for each in ("apples", "pears", "figs")] == [["a"], [], [other]]
+    first.run_until_indexed()
+    engine = first.registry.background.engine
+    assert engine is not None
+    assert engine.text.documents == 2
+    first.registry.unload_shard([slot], may_return=True)
+    first.registry.unload_shard([slot])
+    first.run_until_indexed()
+    assert engine.text.documents == 0
+
+
+@pytest.mark.slow
+def test_keepalive_renews_while_other_slots_are_loading(nodes: DiscoveryCluster) -> None:
+    nodes.register_all({"name": f"agent{number}"} for number in range(900))
+    nodes.replicate()
+    first = nodes.leader("a")
+    body = b'{"name": "a", "instance": "one", "heartbeat": 10}'
+    first.registry.register(body, lambda *_: None, Registrant(lease_key=b"lease"))
+    nodes.loop.run_until(lambda: "a" in first.registry.table.by_name)
+    first.registry.load_shard(range(SLOTS))
+    replies: list[bytes] = []
+    keepalives = Keepalives(first.registry, first, nodes.hooks, lambda *_: None)
+    keepalives.on_request(0, msgspec.msgpack.encode([Renewal(b"lease")]), lambda _, reply: replies.append(reply))
+    assert first.registry.liveness.leases[b"lease"].is_held
+    assert not replies
+    nodes.loop.run_until(lambda: bool(replies))
+    assert msgspec.msgpack.decode(replies[0], type=Renewed).counts == [1]
+
+
+def test_large_slots_leave_turns_for_other_work() -> None:
+    turns: list[Callable[[], None]] = []
+    loaded: list[int] = []
+
+    def load(slot: int) -> int:
+        loaded.append(slot)
+        return AGENTS_AHEAD_MAX
+
+    moves = SlotMoves(lambda _: 0, turns.append)
+    moves.arriving.update({slot: partial(load, slot) for slot in range(4)})
+    moves.step()
+    assert not moves.load_now(0)
+    turns.pop()()
+    assert [moves.load_now(2), moves.load_now(0)] == [True, False]
+    for _ in range(AGENTS_AHEAD_MAX // AGENTS_PER_TURN):
+        turns.pop()()
+    assert loaded == [3, 2]
+    while turns:
+        turns.pop()()
+    assert loaded == [3, 2, 0, 1]
 
 
 def test_broker_that_does_not_lead_the_slot_rejects_changes(nodes: DiscoveryCluster) -> None:

@@ -194,6 +194,16 @@ def test_slow_broker_leads_nothing_until_it_is_fast() -> None:
     write_until(world, lambda: all(len(slot.isr) == simulation.REPLICAS for slot in world.view.slots.values()))
 
 
+def test_broker_with_many_agents_stays_leader_while_briefly_slow() -> None:
+    world = simulation.World(1)
+    world.run(3)
+    slow = world.view.slots[0].primary
+    world.brokers[slow].sync_s, world.brokers[slow].agents_load_s = 1.5, 20
+    write_until(world, partial(has_time, world, world.now_s + 15))
+    assert world.view.slots[0].primary == slow
+    write_until(world, lambda: world.view.slots[0].primary != slow)
+
+
 def test_slow_replica_is_in_sync_if_another_one_stops() -> None:
     world = simulation.World(1)
     world.run(3)

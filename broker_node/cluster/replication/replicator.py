@@ -71,6 +71,8 @@ class Partitions(Protocol):
 
     def drop_memory(self, shard: range) -> None: ...
 
+    def takeover_s(self) -> int: ...
+
 
 class _FormerLeader(NamedTuple):
     """A broker that may not know yet that it has lost a shard."""
@@ -313,13 +315,14 @@ class Replicator:
     def _hand_over_if_slow(self) -> None:
         """Give up all shards if this broker is much slower than the others.
 
-        Sometimes only the other leaders can see it: then none of them has this broker in an in-sync set.
+        Sometimes only the other leaders can see it: then none of them has this broker in an in-sync set. A takeover
+        that needs long makes its broker slow too, so this one must first have been slow for as long.
         """
-        node = self.session.node
+        node, patience = self.session.node, self._partitions.takeover_s()
         sets = [slot.isr for slot in self.session.slots.values() if slot.primary not in {"", node} and node in slot.replicas]
         is_left_out = bool(sets) and not any(node in isr for isr in sets) and node not in self.rooms
         self._left_out_periods = self._left_out_periods + 1 if is_left_out else 0
-        if node in self.slow_brokers.names or self._left_out_periods > LEFT_OUT_PERIODS_MAX:
+        if self.slow_brokers.is_slow_for(node, patience) or self._left_out_periods > LEFT_OUT_PERIODS_MAX + patience:
             self._give_up_slots("this broker is much slower than the others", self.min_in_sync())
 
     def _give_up_entries(self, leader: Leader) -> None:

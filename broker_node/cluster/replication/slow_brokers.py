@@ -89,6 +89,10 @@ class SlowBrokers:
                 log.info("%s may be in sync again", name)
         return True
 
+    def is_slow_for(self, name: str, periods: int) -> bool:
+        """Whether a broker counts as slow, and has been slow in so many of the last periods in succession."""
+        return name in self.names and self._brokers[name].slow_periods >= periods
+
     def _halting(self, needed: int) -> set[str]:
         """The brokers that stand still often, if enough others do not."""
         has_enough = sum(share <= OTHER_STANDSTILL_MAX for share in self.standstills.values()) >= needed

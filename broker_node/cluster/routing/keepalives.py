@@ -83,13 +83,16 @@ class Keepalives:
         self.on_request(0, body, on_reply)
 
     def on_request(self, _slot: int, body: bytes, done: ReplyDone) -> None:
-        """Renew the instances that this broker leads, once it has loaded them."""
+        """Renew the instances that this broker leads, and count them once it has loaded all."""
+        renewals = msgspec.msgpack.decode(body, type=list[Renewal])
 
         def renew() -> None:
-            counts = self._registry.keep_alive(msgspec.msgpack.decode(body, type=list[Renewal]))
+            counts = self._registry.keep_alive(renewals)
             slots = self._registry.slots if self._view.may_serve() else ()  # otherwise, others may lead them
             done(None, msgspec.msgpack.encode(Renewed(pack_slots(slots), counts)))
 
+        if self._registry.is_moving():  # in a large registry, the leases of the other slots could lapse meanwhile
+            self._registry.keep_alive(renewals)
         self._registry.after_moves(renew)
 
     def _on_reply(self, batch: _Batch, failure: Mq9Error | None, reply: bytes) -> None:
