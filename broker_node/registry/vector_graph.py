@@ -69,7 +69,7 @@ class VectorGraph:
         with self._lock:
             count = min(count, self.rows - self._deleted)
             try:
-                if count > 0:
+                if count > 0 and len(queries):
                     labels, _ = self._index.knn_query(queries @ self._components, k=count, num_threads=1)
                     return labels.astype(np.int64).ravel(), self.rows
             except RuntimeError as failure:  # hnswlib raises if it reaches fewer than `count` rows
