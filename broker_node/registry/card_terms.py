@@ -15,7 +15,8 @@ from broker_node.registry.vector_records import Terms
 # Increase it when a card gets other terms or other embedded texts, so that brokers ignore the stored terms.
 # tests/registry/test_large_registry.py notices such a change.
 ANALYSIS_VERSION: Final = 1
-ANALYSIS: Final = crc32(f"{ANALYSIS_VERSION} {tantivy.__version__}".encode())
+_LIBRARY: Final = tantivy.__version__  # type: ignore[attr-defined]  # its stubs lack it
+ANALYSIS: Final = crc32(f"{ANALYSIS_VERSION} {_LIBRARY}".encode())
 
 _words: Final = make_analyzer(WORD_FILTERS)
 _plain: Final = make_analyzer(PLAIN_FILTERS)

@@ -73,7 +73,7 @@ async def test_steps_of_a_python_worker_show_only_their_results(client: Any, clo
 
     async def work(_: str, task: mq9.RunningTask) -> bool:
         await task.step("adopt", adopt)
-        return await task.ask("Keep?", type=bool, name="keep")
+        return bool(await task.ask("Keep?", type=bool, name="keep"))
 
     box = await new_box(client)
     async with mq9.connect(clocked.url) as python, python.work(box, work):

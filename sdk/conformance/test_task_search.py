@@ -92,8 +92,9 @@ async def test_empty_filter_does_not_widen_a_bulk_operation(client: Any) -> None
     """S44: an empty value is refused, also beside a filter that matches."""
     box = await new_box(client)
     task = await client.submit(box, "a lamp", tags=["eu"])
-    texts = [{"tags": ["eu"], name: ""} for name in ("msg_id", "session", "waiting", "error", "error_group")]
-    for filters in ({}, {"state": ["submitted"], "tags": []}, {"state": [], "tags": ["eu"]}, *texts):
+    texts: list[Any] = [{"tags": ["eu"], name: ""} for name in ("msg_id", "session", "waiting", "error", "error_group")]
+    lists: list[Any] = [{"state": ["submitted"], "tags": []}, {"state": [], "tags": ["eu"]}]
+    for filters in (*lists, *texts, {}):
         with pytest.raises(DriverError, match=r"INVALID_(REQUEST|ADDRESS)"):
             await client.task_bulk(box, "cancel", **filters)
     assert (await task.status()).state == "submitted"

@@ -24,3 +24,14 @@ def test_all_phases_are_measured():
     for phase in ("all start", "all reconnect", "all crash and restart", "a broker is killed"):
         assert f"  {phase}: " in done.stdout
     assert ("0 leases expired" in done.stdout) == HAS_ETCD
+
+
+@pytest.mark.long
+@pytest.mark.real_cluster
+def test_cards_are_found_after_each_failure():
+    command = [sys.executable, "-m", "bench.fleet", "--cards", "300"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-2000:]
+    recalls = [float(line.split()[-1]) for line in done.stdout.splitlines() if "recall@10" in line]
+    assert len(recalls) == 3
+    assert min(recalls) > 0.98  # half precision can swap two cards
