@@ -93,8 +93,8 @@ async def test_empty_filter_does_not_widen_a_bulk_operation(client: Any) -> None
     box = await new_box(client)
     task = await client.submit(box, "a lamp", tags=["eu"])
     texts: list[Any] = [{"tags": ["eu"], name: ""} for name in ("msg_id", "session", "waiting", "error", "error_group")]
-    lists: list[Any] = [{"state": ["submitted"], "tags": []}, {"state": [], "tags": ["eu"]}]
-    for filters in (*lists, *texts, {}):
+    lists: list[Any] = [{}, {"state": ["submitted"], "tags": []}, {"state": [], "tags": ["eu"]}]
+    for filters in lists + texts:
         with pytest.raises(DriverError, match=r"INVALID_(REQUEST|ADDRESS)"):
             await client.task_bulk(box, "cancel", **filters)
     assert (await task.status()).state == "submitted"
