@@ -81,7 +81,7 @@ class SearchEngine:
     def search_keywords(self, query: SearchQuery) -> SearchResult:
         """Rank by keywords only."""
         limit = query.depth if query.only is None else max(query.depth, 10 * KEYWORD_HITS)
-        hits, matches = self._keyword_hits(query, limit, is_hybrid=False)
+        hits, matches = self._keyword_hits(query, limit, prefixes=True)
         population = self._population(query)
         only = set(query.only) if query.only is not None else None
         ranked = [(round(strength(bm25, population), SCORE_DIGITS), -doc) for doc, bm25 in hits if only is None or doc in only]
@@ -126,11 +126,10 @@ class SearchEngine:
             return query.frequencies.documents
         return self.text.documents if query.visible is None else len(query.visible)
 
-    def _keyword_hits(self, query: SearchQuery, limit: int, *, is_hybrid: bool) -> tuple[list[Hit], int]:
-        """A hybrid search uses no prefixes, and no count, without which tantivy skips most documents."""
+    def _keyword_hits(self, query: SearchQuery, limit: int, *, prefixes: bool) -> tuple[list[Hit], int]:
         if query.visible is None:
-            return self.text.search(query.text, limit, query.frequencies, prefixes=not is_hybrid, counts=not is_hybrid)
-        return self.text.search_among(query.visible, query.text, limit, query.frequencies, prefixes=not is_hybrid)
+            return self.text.search(query.text, limit, query.frequencies, prefixes=prefixes)
+        return self.text.search_among(query.visible, query.text, limit, query.frequencies, prefixes=prefixes)
 
     def _embed(self, queries: list[SearchQuery]) -> dict[int, Vectors]:
         """The vectors of the queries and their clauses, by id of the query.
@@ -168,7 +167,7 @@ class SearchEngine:
                 del self._explained[next(iter(self._explained))]
         by_keyword = {}
         if query.mode == "hybrid":
-            hits, _ = self._keyword_hits(query, KEYWORD_HITS, is_hybrid=True)
+            hits, _ = self._keyword_hits(query, KEYWORD_HITS, prefixes=False)
             population = self._population(query)
             by_keyword = {doc: strength(bm25, population) for doc, bm25 in hits}
         candidates = query.visible if query.only is None else query.only

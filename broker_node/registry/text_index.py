@@ -99,9 +99,9 @@ class TextIndex:
         self._index.reload()
 
     def search(
-        self, query: str, limit: int, frequencies: Frequencies | None = None, *, prefixes: bool = False, counts: bool = True
+        self, query: str, limit: int, frequencies: Frequencies | None = None, *, prefixes: bool = False
     ) -> tuple[list[Hit], int]:
-        """The best `limit` hits (at least 1), best first, and with `counts` the number of all matching documents.
+        """The best `limit` hits (at least 1), best first, and the number of all matching documents.
 
         `frequencies` are the counts over several indexes; with them, the scores of these indexes are
         comparable. With `prefixes`, a query word also matches the beginning of a word in the name of an
@@ -112,10 +112,9 @@ class TextIndex:
         if parsed is None:
             return [], 0
         # Tantivy allocates memory for `limit` hits, even if there are fewer documents.
-        result = searcher.search(parsed, limit=max(min(limit, searcher.num_docs), 1), count=counts)
-        found = result.hits  # each access makes a new list
-        numbers = searcher.fast_field_values("doc", [address for _, address in found])
-        hits = [(int(number), score) for number, (score, _) in zip(numbers, found, strict=True) if number is not None]
+        result = searcher.search(parsed, limit=max(min(limit, searcher.num_docs), 1), count=True)
+        numbers = searcher.fast_field_values("doc", [address for _, address in result.hits])
+        hits = [(int(number), score) for number, (score, _) in zip(numbers, result.hits, strict=True) if number is not None]
         return hits, int(getattr(result, "count", None) or len(hits))
 
     def frequencies(self, query: str) -> Frequencies:

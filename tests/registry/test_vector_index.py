@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker_node.registry.embedding import Vectors, unit
-from broker_node.registry.vector_index import VectorIndex
+from broker_node.registry.vector_index import GRAPH_CANDIDATES, VectorIndex
 
 RANDOM = np.random.default_rng(5)
 BYTE_ERROR = 0.01  # of a similarity, with one byte for each of only 16 dimensions
@@ -167,13 +167,13 @@ def test_graph_search_limit_may_exceed_size() -> None:
 @pytest.mark.slow  # it installs hnswlib
 def test_incomplete_graph_finds_all_agents_but_the_removed() -> None:
     pytest.importorskip("hnswlib")
-    index, vectors = VectorIndex(16, exact_vectors_max=500), rows(3000)
-    index.add_all(range(3000), [1] * 3000, vectors)
-    while index.scanned > 1500:
+    index, vectors = VectorIndex(16, exact_vectors_max=500), rows(6000)
+    index.add_all(range(6000), [1] * 6000, vectors)
+    while index.scanned > 3000:
         index.step()
-    index.remove([5, 2995])
+    index.remove([5, 5995])
     for _ in range(2):
-        found = [doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in (4, 5, 2994, 2995)]
+        found = [doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in (4, 5, 5994, 5995)]
         assert found == [True, False, True, False]
         while index.step():
             pass
@@ -183,7 +183,7 @@ def test_incomplete_graph_finds_all_agents_but_the_removed() -> None:
 def test_agent_with_many_skills_does_not_hide_all_others(graph: tuple[VectorIndex, dict[int, Vectors]]) -> None:
     index, _ = graph
     query = rows(1)
-    index.add(9000, unit(query + 0.1 * rows(1000)))
+    index.add(9000, unit(query + 0.1 * rows(2 * GRAPH_CANDIDATES)))
     while index.step():
         pass
     assert len(answer(index, query, limit=10)) >= 10
@@ -194,13 +194,13 @@ def test_graph_follows_agents_on_new_subjects() -> None:
     """The first agents use 16 of 64 dimensions, and the later ones 16 others."""
     pytest.importorskip("hnswlib")
     index = VectorIndex(64, exact_vectors_max=500)
-    vectors = np.zeros((4000, 64), np.float32)
-    vectors[:1000, :16], vectors[1000:, 48:] = rows(1000), rows(3000)
-    for docs in (range(1000), range(1000, 4000)):
+    vectors = np.zeros((8000, 64), np.float32)
+    vectors[:1000, :16], vectors[1000:, 48:] = rows(1000), rows(7000)
+    for docs in (range(1000), range(1000, 8000)):
         index.add_all(docs, [1] * len(docs), vectors[docs])
         while index.step():
             pass
-    assert all(doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 4000, 100))
+    assert all(doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 8000, 200))
 
 
 def test_unit_converts_invalid_rows_to_zero() -> None:
