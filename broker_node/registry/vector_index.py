@@ -29,9 +29,7 @@ Docs = npt.NDArray[np.int64]
 
 EXACT_VECTORS_MAX: Final = 50_000  # takes 4 ms on one core; below this number a graph saves no time
 REMOVED_FRACTION_MAX: Final = 0.25  # with more removed rows, the index compacts itself, because they make the graph less accurate
-GRAPH_CANDIDATES: Final = (
-    2048  # rows that the graph proposes for a query; with half, recall@10 is below 0.95 in a million cards
-)
+GRAPH_CANDIDATES: Final = 2048  # rows that the graph proposes for a query; with half, recall@10 is below 0.95 in a million cards
 CLAUSE_CANDIDATES: Final = 192  # for each clause, which has less weight
 GRAPH_DEPTH_MAX: Final = 128  # agents; a search for more compares all vectors
 GRAPH_ROWS_PER_STEP: Final = 32  # rows added to the graph in one step, for which a search may wait: about 10 ms
