@@ -175,8 +175,9 @@ class Indexer:
             self.reused += len(rows)
 
     def _has_current_vectors(self, record: VectorRecord, stored: StoredTerms) -> bool:
-        """False for the first card of a load, with which the engine enters the space."""
-        return stored.has_all_vectors and record.spaces[0].space == self.engine.space
+        """False until the engine has entered a space of the current model, which it does with the first card of a load."""
+        space = self.engine.space
+        return stored.has_all_vectors and record.spaces[0].space == space and space.rpartition("/")[0] == self._model_id
 
     def _load_card(self, doc: int, key: bytes, record: VectorRecord) -> None:
         card = self._read_card(doc, key)

@@ -148,6 +148,23 @@ def test_removed_cards_leave_nothing_in_memory(make_broker, provider):
     assert cards.places == cards._outlines == cards._term_lists == {}
 
 
+def test_cards_that_arrive_after_the_model_has_failed_get_vectors_of_the_fallback(make_broker):
+    model = WordModel()
+    broker = filled(make_broker, model, small_cards_max=0)
+    broker.fallback = WordModel(32, "fallback")
+    restart(broker)
+    slots = {int.from_bytes(agent.key[:2]) for agent in broker.registry.table.by_name.values()}
+    broker.registry.slots.update(dict.fromkeys(slots, 0))  # as in a cluster
+    broker.registry.unload_shard(slots)
+    broker.run_until_indexed()
+    model.broken = True
+    broker.registry.background.engine.embed_query("rain")
+    broker.run_until_indexed()
+    broker.registry.load_shard(slots)
+    broker.run_until_indexed()
+    assert broker.discover(semantic="rain")["mode"] == "hybrid"
+
+
 def test_analysis_has_the_version_of_its_results():
     """If this fails, increase ANALYSIS_VERSION, and then update both values."""
     bodies = [*read("cards.jsonl"), *({"name": name, **card} for name, card in CARDS.items())]
