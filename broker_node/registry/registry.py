@@ -50,6 +50,7 @@ from broker_node.registry.rows import (
     OnDamaged,
     is_heartbeat,
     is_repeated,
+    is_same_card,
     load,
     make_registration,
     read_registration,
@@ -358,9 +359,9 @@ class Registry:
         self._in_progress.add(pending)
         self._pending.add(registration.account)
         self._pending_bytes.add(registration.account, registration.size_bytes)
-        has_same_body = staged is None and current is not None and current.body == registration.body
-        if is_same or (has_same_body and self.background.is_ready):
-            pending.doc = agent.doc  # the body has not changed, so its document in the indexes is still valid
+        has_same_card = staged is None and current is not None and is_same_card(registration, current)
+        if is_same or (has_same_card and self.background.is_ready):
+            pending.doc = agent.doc  # the card has not changed, so its document in the indexes is still valid
             pending.is_indexed = True
         else:
             self._index(pending, upsert=has_vectors)

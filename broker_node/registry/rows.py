@@ -221,6 +221,11 @@ def is_repeated(new: Registration, stored: Registration | None) -> bool:
     return msgspec.structs.replace(new, updated_ms=stored.updated_ms, name_order=stored.name_order) == stored
 
 
+def is_same_card(new: Registration, current: Registration) -> bool:
+    """Whether both have the same searchable texts; see `checksum_of`."""
+    return new.body == current.body and new.tenant_prefix == current.tenant_prefix
+
+
 def restore_registration(card: Registration, current: Registration, state: str, next_order: int) -> Registration:
     """The record with which the card of another instance replaces `current`. `next_order` is for another mailbox."""
     return msgspec.structs.replace(

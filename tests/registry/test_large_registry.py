@@ -10,11 +10,13 @@ import pytest
 
 from bench.discovery import read
 from broker_node.registry.card_terms import ANALYSIS_VERSION, terms_of
+from broker_node.registry.clients import Registrant
 from broker_node.registry.flatten import flatten
 from broker_node.registry.ranking import meaning_texts
 from broker_node.registry.records import pack
 from broker_node.registry.vector_records import VectorRecord, read_vectors
 from broker_node.storage.interface import Batch, Table
+from mq9.access.tenants import Names
 from mq9.errors import Mq9Error
 from tests.registry.broker import WordModel
 from tests.registry.test_fit import fit, fitting
@@ -163,6 +165,15 @@ def test_cards_that_arrive_after_the_model_has_failed_get_vectors_of_the_fallbac
     broker.registry.load_shard(slots)
     broker.run_until_indexed()
     assert broker.discover(semantic="rain")["mode"] == "hybrid"
+
+
+def test_routing_works_after_a_tenant_repeats_the_registration_of_the_operator(make_broker):
+    broker = filled(make_broker, None, small_cards_max=0)
+    body, replies = {"name": "acme.painter", "description": "paints walls"}, []
+    broker.call("register", body)
+    broker.registry.register(msgspec.json.encode(body), lambda *reply: replies.append(reply), Registrant(names=Names("acme.")))
+    broker.loop.run_until(lambda: bool(replies))
+    assert fitting(broker, "paints walls") == {"acme.painter"}
 
 
 def test_analysis_has_the_version_of_its_results():
