@@ -85,6 +85,7 @@ class Background:
         self.indexer: Indexer | None = None
         self.loading_wait_s = LOADING_WAIT_S
         self.small_cards_max = SMALL_CARDS_MAX
+        self.in_progress: dict[int, IndexJob] = {}  # by document: the registrations that the store may not have yet
         self._has_engine = threading.Event()
         self._loads = LoadTracker()
         self._closed = False
@@ -185,7 +186,7 @@ class Background:
         def store_vectors(doc: int, key: bytes, record: VectorRecord) -> None:
             self._call_soon(partial(self._store_vectors, doc, key, record))
 
-        self.indexer = Indexer(engine, self._store, store_vectors, self._loads)
+        self.indexer = Indexer(engine, self._store, store_vectors, self._loads, self.in_progress)
         self.engine = engine
         self._has_engine.set()
         return self.indexer

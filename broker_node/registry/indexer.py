@@ -63,7 +63,7 @@ class _Known(NamedTuple):
 class Indexer:
     """Only the indexing thread uses this class.
 
-    `store_vectors` receives the vectors that background work creates.
+    `store_vectors` receives the vectors that background work creates. The event loop changes `in_progress`.
     """
 
     def __init__(
@@ -72,11 +72,13 @@ class Indexer:
         store: Store,
         store_vectors: Callable[[int, bytes, VectorRecord], None],
         loads: LoadTracker,
+        in_progress: Mapping[int, IndexJob],
     ) -> None:
         self.engine = engine
         self._store = store
         self._store_vectors = store_vectors
         self._load_tracker = loads
+        self._in_progress = in_progress
         self._loads = 0  # loads that have started and not finished
         self._docs = engine.cards.places  # all searchable documents
         self._unloaded: dict[int, tuple[bytes, int]] = {}  # stored documents that are not searchable yet
@@ -361,8 +363,8 @@ class Indexer:
 
     def _read_card(self, doc: int, key: bytes) -> Card | None:
         """None if the agent does not exist any more."""
-        registration = read_registration(self._store, key)
-        return None if registration is None else Card.of(doc, key, registration)
+        source = self._in_progress.get(doc) or read_registration(self._store, key)
+        return None if source is None else Card.of(doc, key, source)
 
     def _read_texts(self, doc: int) -> _Texts | None:
         place = self._docs.get(doc)

@@ -747,6 +747,7 @@ class Registry:
 
         agent, card = pending.agent, pending.registration
         job = IndexJob(pending.doc, agent.key, agent.name, card.body, upsert, on_indexed, tenant_prefix=card.tenant_prefix)
+        self.background.in_progress[job.doc] = job
         self.background.submit(job)
 
     def _on_stored(self, failure: Mq9Error | None, pending: _Pending) -> None:
@@ -776,6 +777,7 @@ class Registry:
             # The previous registration has expired. If the body is the same, so is the document, and the
             # indexes have removed it.
             pending.agent = self._successor(pending.agent, self._clock.wall_ms())
+            self.background.in_progress.pop(pending.doc, None)
             pending.doc = next(self._docs)
             pending.is_indexed = False
             self._index(pending, upsert=True)
@@ -801,6 +803,7 @@ class Registry:
 
     def _finish(self, pending: _Pending) -> None:
         self._in_progress.discard(pending)
+        self.background.in_progress.pop(pending.doc, None)
         self._pending.add(pending.registration.account, -1)
         self._pending_bytes.add(pending.registration.account, -pending.registration.size_bytes)
         if self._staged.get(pending.agent.name) is pending:

@@ -176,6 +176,20 @@ def test_routing_works_after_a_tenant_repeats_the_registration_of_the_operator(m
     assert fitting(broker, "paints walls") == {"acme.painter"}
 
 
+@pytest.mark.parametrize("name", ["weather", "new"])
+def test_card_with_many_skills_is_embedded_although_its_commit_is_slow(make_broker, name):
+    broker = filled(make_broker, WordModel(), small_cards_max=0)
+    background, skills = broker.registry.background, [{"name": f"skill{number}"} for number in range(300)]
+    replies = broker.send("register", {"name": name, "skills": skills})
+    rests = background.indexer.rests
+    while background.indexer.rests < rests + 2:  # the loop stands still, so nothing is committed
+        background.jobs.wake()
+    broker.loop.run_until(lambda: bool(replies))
+    broker.run_until_indexed()
+    assert len(background.engine.vectors.rows(broker.registry.table.by_name[name].doc)) == 1 + len(skills)
+    assert not background.in_progress
+
+
 def test_analysis_has_the_version_of_its_results():
     """If this fails, increase ANALYSIS_VERSION, and then update both values."""
     bodies = [*read("cards.jsonl"), *({"name": name, **card} for name, card in CARDS.items())]
