@@ -111,4 +111,8 @@ def unpack_vectors(key: bytes, value: bytes) -> VectorRecord:
     for each in record.spaces:
         if len(each.data) != 2 * each.dimensions * len(each.digests):
             raise error("DATA_DAMAGED", reason=f"the vectors of {key.hex()} have the wrong length")
+        if not each.space.endswith(f"/{each.dimensions}"):
+            raise error("DATA_DAMAGED", reason=f"the vectors of {key.hex()} do not fit their space")
+    if record.terms is not None and record.terms.has_all_vectors and not record.spaces:
+        raise error("DATA_DAMAGED", reason=f"the vectors of {key.hex()} are missing")
     return record

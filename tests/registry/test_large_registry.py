@@ -190,6 +190,18 @@ def test_card_with_many_skills_is_embedded_although_its_commit_is_slow(make_brok
     assert not background.in_progress
 
 
+@pytest.mark.parametrize("dimensions", [None, 0, 32])
+def test_inconsistent_vectors_do_not_stop_a_load(make_broker, dimensions):
+    broker = filled(make_broker, WordModel(), small_cards_max=0)
+    expected = results(broker)
+    for name in ("refunds", "weather"):
+        record = record_of(broker, name)
+        odd = msgspec.structs.replace(record.spaces[0], dimensions=dimensions, data=bytes(2 * (dimensions or 0)))
+        put_record(broker, name, VectorRecord(() if dimensions is None else (odd,), record.terms))
+    restart(broker)
+    assert results(broker) == expected
+
+
 def test_analysis_has_the_version_of_its_results():
     """If this fails, increase ANALYSIS_VERSION, and then update both values."""
     bodies = [*read("cards.jsonl"), *({"name": name, **card} for name, card in CARDS.items())]
