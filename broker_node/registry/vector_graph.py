@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from broker_node.registry.embedding import Vectors
+from broker_node.registry.vector_copies import VectorCopies
 
 log = logging.getLogger("mq9.registry")
 
@@ -37,7 +38,8 @@ class VectorGraph:
         self._index.init_index(max_elements=_CAPACITY_MIN, M=LINKS, ef_construction=EF_BUILD)
         self._capacity = _CAPACITY_MIN
         self._lock = threading.Lock()
-        self._deleted = 0
+        self._copies = VectorCopies()
+        self._nodes = 0  # without deleted ones
         self.rows = 0
 
     @property
@@ -53,7 +55,10 @@ class VectorGraph:
             if stop > self._capacity:
                 self._capacity = stop + stop // 4
                 self._index.resize_index(self._capacity)
-            self._index.add_items(projected, np.arange(self.rows, stop), num_threads=1)
+            new = np.flatnonzero([self._copies.add(row, vector) for row, vector in enumerate(vectors, self.rows)])
+            if len(new):
+                self._index.add_items(projected[new], self.rows + new, num_threads=1)
+            self._nodes += len(new)
             self._loss += _loss(projected)
             self.rows = stop
 
@@ -61,17 +66,18 @@ class VectorGraph:
         """Delete rows, each at most once. It ignores those that the graph does not have yet."""
         with self._lock:
             for row in range(start, min(stop, self.rows)):
-                self._index.mark_deleted(row)
-                self._deleted += 1
+                if (node := self._copies.remove(row)) is not None:
+                    self._index.mark_deleted(node)
+                    self._nodes -= 1
 
     def nearest(self, queries: Vectors, count: int) -> tuple[npt.NDArray[np.int64], int]:
         """The rows near each query, and the number of rows that the search has covered: 0 if the graph finds too few."""
         with self._lock:
-            count = min(count, self.rows - self._deleted)
+            nodes = min(count, self._nodes)
             try:
-                if count > 0 and len(queries):
-                    labels, _ = self._index.knn_query(queries @ self._components, k=count, num_threads=1)
-                    return labels.astype(np.int64).ravel(), self.rows
+                if nodes > 0 and len(queries):
+                    labels, _ = self._index.knn_query(queries @ self._components, k=nodes, num_threads=1)
+                    return np.concatenate([self._copies.rows_of(each, count) for each in labels.astype(np.int64)]), self.rows
             except RuntimeError as failure:  # hnswlib raises if it reaches fewer than `count` rows
                 log.debug("exact search, because the graph search failed: %s", failure)
         return np.empty(0, np.int64), 0

@@ -203,6 +203,37 @@ def test_graph_follows_agents_on_new_subjects() -> None:
     assert all(doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 8000, 200))
 
 
+@pytest.mark.slow
+def test_copies_of_some_vectors_hide_no_other_agent() -> None:
+    pytest.importorskip("hnswlib")
+    random = np.random.default_rng(1)
+    subjects = random.standard_normal((60, 64))
+    different = unit((subjects[np.arange(3000) % 60] + 0.7 * random.standard_normal((3000, 64))).astype(np.float32))
+    sources = random.permutation(np.append(np.arange(3000), np.repeat(np.arange(10), 600)))
+    index = VectorIndex(64, exact_vectors_max=100)
+    index.add_all(range(len(sources)), [1] * len(sources), different[sources])
+    while index.step():
+        pass
+    for source in range(100):
+        first_copies = np.flatnonzero(sources == source)[:20]
+        assert set(first_copies) <= set(index.scores(different[[source]], limit=20).docs)
+
+
+def test_copies_of_a_vector_are_found_until_each_is_removed() -> None:
+    pytest.importorskip("hnswlib")
+    index, vector = VectorIndex(16, exact_vectors_max=10), rows(1)
+    index.add_all(range(100, 150), [1] * 50, rows(50))
+    kept: set[int] = set()
+    for doc in (1, 2, 3, 1, 3, 2, 4, 4, 5, 6, 6, 5):
+        kept ^= {doc}
+        index.add(doc, vector[: doc in kept])
+        while index.step():
+            pass
+        found = index.scores(vector, limit=5)
+        assert not found.complete
+        assert {each for each in found.docs.tolist() if each < 100} == kept
+
+
 def test_unit_converts_invalid_rows_to_zero() -> None:
     given_rows = np.asarray([[3, 4], [0, 0], [np.nan, 1], [np.inf, 1]], np.float32)
     assert np.allclose(unit(given_rows), np.asarray([[0.6, 0.8], [0, 0], [0, 0], [0, 0]]))

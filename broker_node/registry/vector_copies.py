@@ -1,0 +1,71 @@
+"""Rows with equal vectors, such as the examples of agents from one template. They share one node of the graph.
+
+As separate nodes, they would use all their links for each other, and cut other nodes off the graph.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from broker_node.registry.embedding import Vectors
+
+RECENT_MAX: Final = 32_768  # vectors without a copy that are remembered; a frequent one recurs among them
+PROPOSED_MAX: Final = 256  # rows of one node; more than GRAPH_DEPTH_MAX
+_STEPS: Final = 256  # of a coordinate, so that the rounding errors of a model do not matter
+
+
+class VectorCopies:
+    """A node has the number of its first row. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._recent: dict[int, int] = {}  # by fingerprint: nodes with one row
+        self._fingerprints: dict[int, int] = {}  # the inverse
+        self._shared: dict[int, int] = {}  # by fingerprint: nodes that have got copies
+        self._rows: dict[int, dict[int, None]] = {}  # of these nodes, in order
+        self._node_of: dict[int, int] = {}  # the inverse
+
+    def add(self, row: int, vector: Vectors) -> bool:
+        """Returns whether the row needs a node."""
+        fingerprint = hash(np.rint(vector * _STEPS).astype(np.int16).tobytes())
+        if (node := self._recent.pop(fingerprint, None)) is not None:
+            del self._fingerprints[node]
+            self._shared[fingerprint], self._rows[node], self._node_of[node] = node, {node: None}, node
+        node = self._shared.get(fingerprint)
+        if node is not None and node in self._rows:
+            self._rows[node][row], self._node_of[row] = None, node
+            return False
+        if len(self._recent) >= RECENT_MAX:
+            self._recent, self._fingerprints = {}, {}
+        self._recent[fingerprint], self._fingerprints[row] = row, fingerprint
+        return True
+
+    def remove(self, row: int) -> int | None:
+        """Returns the node of the row if it has no other."""
+        if row in self._fingerprints:
+            del self._recent[self._fingerprints.pop(row)]
+        node = self._node_of.pop(row, None)
+        if node is None:
+            return row
+        del self._rows[node][row]
+        if self._rows[node]:
+            return None
+        del self._rows[node]
+        return node
+
+    def rows_of(self, nodes: npt.NDArray[np.int64], copies_max: int) -> npt.NDArray[np.int64]:
+        """At least one row of each node, and about `copies_max` further ones of the first nodes."""
+        if not self._rows:
+            return nodes
+        rows: list[int] = []
+        for node in nodes.tolist():
+            if node in self._rows:
+                copies = list(islice(self._rows[node], PROPOSED_MAX if copies_max > 0 else 1))
+                copies_max -= len(copies) - 1
+                rows += copies
+            else:
+                rows.append(node)
+        return np.asarray(rows, np.int64)
