@@ -167,6 +167,7 @@ def test_cards_that_arrive_after_the_model_has_failed_get_vectors_of_the_fallbac
     assert broker.discover(semantic="rain")["mode"] == "hybrid"
 
 
+@pytest.mark.slow
 def test_routing_works_after_a_tenant_repeats_the_registration_of_the_operator(make_broker):
     broker = filled(make_broker, None, small_cards_max=0)
     body, replies = {"name": "acme.painter", "description": "paints walls"}, []

@@ -203,7 +203,7 @@ def test_graph_follows_agents_on_new_subjects() -> None:
     assert all(doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 8000, 200))
 
 
-@pytest.mark.slow
+@pytest.mark.slow  # it installs hnswlib
 def test_copies_of_some_vectors_hide_no_other_agent() -> None:
     pytest.importorskip("hnswlib")
     random = np.random.default_rng(1)
@@ -219,6 +219,7 @@ def test_copies_of_some_vectors_hide_no_other_agent() -> None:
         assert set(first_copies) <= set(index.scores(different[[source]], limit=20).docs)
 
 
+@pytest.mark.slow  # it installs hnswlib
 def test_copies_of_a_vector_are_found_until_each_is_removed() -> None:
     pytest.importorskip("hnswlib")
     index, vector = VectorIndex(16, exact_vectors_max=10), rows(1)
