@@ -22,6 +22,7 @@ LINKS: Final = 16
 EF_BUILD: Final = 100
 VARIANCE_KEPT: Final = 0.8  # 128 of the 384 dimensions of the default model
 LOSS_GROWTH_MAX: Final = 1.5  # of the share of a vector that the components lose, compared with their sample
+QUERY_LOSS_MAX: Final = 0.75  # the components of the default model lose two thirds of a random vector
 _CAPACITY_MIN: Final = 1024
 
 
@@ -46,6 +47,10 @@ class VectorGraph:
     def is_outdated(self) -> bool:
         """Whether most rows are newer than the sample, and on other subjects."""
         return self.rows > 2 * self._population and self._loss / self.rows > LOSS_GROWTH_MAX * self._expected_loss
+
+    def can_search(self, query: Vectors) -> bool:
+        """False for a subject that is so rare that the components omit it. `query` is one row."""
+        return _loss(query @ self._components) <= QUERY_LOSS_MAX
 
     def append(self, vectors: Vectors) -> None:
         """Add the next rows. Searches wait meanwhile."""

@@ -176,7 +176,7 @@ class VectorIndex:
     def _proposed(self, queries: Vectors, include: Sequence[int], limit: int) -> Docs | None:
         """The blocks to compare with the queries. None means all blocks."""
         graph = self._graph
-        if graph is None or len(self) <= self._exact_max or not 0 < limit <= GRAPH_DEPTH_MAX:
+        if graph is None or len(self) <= self._exact_max or not 0 < limit <= GRAPH_DEPTH_MAX or not graph.can_search(queries[:1]):
             return None
         near, covered = graph.nearest(queries[:1], GRAPH_CANDIDATES)
         if not covered:

@@ -201,6 +201,7 @@ def test_graph_follows_agents_on_new_subjects() -> None:
         while index.step():
             pass
     assert all(doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in range(0, 8000, 200))
+    assert not index.scores(vectors[-1:], limit=10).complete
 
 
 @pytest.mark.slow  # it installs hnswlib
