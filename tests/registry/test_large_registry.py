@@ -150,7 +150,7 @@ def test_removed_cards_leave_nothing_in_memory(make_broker, provider):
     assert cards.places == cards._outlines == cards._term_lists == {}
 
 
-def test_cards_that_arrive_after_the_model_has_failed_get_vectors_of_the_fallback(make_broker):
+def test_load_after_a_failed_model_uses_the_fallback(make_broker):
     model = WordModel()
     broker = filled(make_broker, model, small_cards_max=0)
     broker.fallback = WordModel(32, "fallback")
@@ -168,7 +168,7 @@ def test_cards_that_arrive_after_the_model_has_failed_get_vectors_of_the_fallbac
 
 
 @pytest.mark.slow
-def test_routing_works_after_a_tenant_repeats_the_registration_of_the_operator(make_broker):
+def test_same_body_with_another_tenant_prefix_is_routed(make_broker):
     broker = filled(make_broker, None, small_cards_max=0)
     body, replies = {"name": "acme.painter", "description": "paints walls"}, []
     broker.call("register", body)
@@ -178,7 +178,7 @@ def test_routing_works_after_a_tenant_repeats_the_registration_of_the_operator(m
 
 
 @pytest.mark.parametrize("name", ["weather", "new"])
-def test_card_with_many_skills_is_embedded_although_its_commit_is_slow(make_broker, name):
+def test_large_card_is_embedded_despite_a_slow_commit(make_broker, name):
     broker = filled(make_broker, WordModel(), small_cards_max=0)
     background, skills = broker.registry.background, [{"name": f"skill{number}"} for number in range(300)]
     replies = broker.send("register", {"name": name, "skills": skills})
