@@ -16,7 +16,7 @@ from typing import Any, Final
 import aiohttp
 
 import mq9
-from bench.fleet.agents import show
+from bench.fleet.agents import QUIET_CORES, show
 from bench.fleet.catalog import Catalog
 from bench.fleet.preload import preload
 from bench.fleet.program import TIMEOUT_S, for_each
@@ -36,7 +36,6 @@ CHECKED_QUERIES: Final = 100  # for the recall
 SCANNED_QUERIES: Final = 20  # while the graph is incomplete
 POLL_S: Final = 0.5
 QUIET_S: Final = 2.0
-QUIET_CORES: Final = 0.2
 READY_S: Final = 600.0
 
 
