@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.containers.host import until
 from tests.deploy import namespaces
 from tests.deploy.composition import ENTRYPOINT, HEALTHCHECK
 from tests.deploy.namespaces import USER, Container, new_volume
@@ -65,6 +66,8 @@ def test_new_container_has_the_messages_and_the_token(run: Run, tmp_path: Path, 
     second = run({"/data": volume}, user=user)
     second.ready_line()
     assert (second.mq9("token"), second.mq9(*FETCH)) == (token, "hello")
+    if workers != "1":  # a backup is refused while the server removes a worker
+        until("broker2 to be removed", lambda: "broker2 has handed over" in second.process.log)
     assert "backup of /data/broker" in second.mq9("backup", "/var/lib/mq9/broker", "/data/tuesday")
 
 
