@@ -22,6 +22,7 @@ class Proxy:
         self.lose_replies = False  # drops the data of the server on all connections
         self.lose_requests = False  # the same for the data of the clients
         self.lose_from: tuple[bytes, ...] = ()  # the first reply with one of these texts sets `lose_replies`
+        self.lose_requests_from: tuple[bytes, ...] = ()  # the same for requests
         self.dropped = bytearray()
         self.has_dropped = asyncio.Event()
 
@@ -99,6 +100,8 @@ class _Link:
                 return
             if from_server and any(text in data for text in self._proxy.lose_from):
                 self._proxy.lose_replies, self._proxy.lose_from = True, ()
+            if not from_server and any(text in data for text in self._proxy.lose_requests_from):
+                self._proxy.lose_requests, self._proxy.lose_requests_from = True, ()
             if self._proxy.lose_replies if from_server else self._proxy.lose_requests:
                 self._proxy.dropped += data
                 self._proxy.has_dropped.set()

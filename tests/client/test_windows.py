@@ -11,11 +11,12 @@ from typing import Any, cast
 import pytest
 
 import mq9
+from broker_node.commands.windows import END
 from mq9.client.consumers.window import BEYOND_WORKERS, Window
 from mq9.nats import encoder
 from mq9.nats.frames import Publish
 from tests.client.proxy import Proxy
-from tests.client.server import ScriptedServer
+from tests.client.server import MESSAGE, ScriptedServer
 from tests.support.server import ServerProcess
 
 pytestmark = pytest.mark.anyio
@@ -114,6 +115,46 @@ async def test_a_lost_connection_repeats_no_message(shared_server: ServerProcess
     assert reader.seen == Counter(map(str, range(40)))
     [group] = (await client.mailbox_info(box)).groups
     assert group.lag == 0
+
+
+async def test_late_request_of_a_lost_connection(shared_server: ServerProcess, client: mq9.Client, box: mq9.Mailbox) -> None:
+    """A slow broker reads the request for a window only after the client has reconnected, and has repeated it."""
+    reader = Reader()
+    async with Proxy(shared_server.port) as proxy, mq9.connect(proxy.url) as worker:
+        proxy.lose_requests_from = (b'"window"',)
+        async with worker.work(box, reader, group_name="g", max_wait_s=0.01):
+            await proxy.has_dropped.wait()
+            proxy.lose_requests = False
+            proxy.cut()
+            await send_one_by_one(client, box, reader, range(5))
+            replies, requests = await asyncio.open_connection("127.0.0.1", shared_server.port)
+            requests.write(b'CONNECT {"verbose":false,"headers":true}\r\n' + proxy.dropped + b"PING\r\n")
+            await replies.readuntil(b"PONG")
+            requests.close()
+            await send_one_by_one(client, box, reader, range(5, 10))
+    assert reader.seen == Counter(map(str, range(10)))
+
+
+class EndingBroker(ScriptedServer):
+    """A broker that ends the first window by itself, and has a message for the second one."""
+
+    windows = 0
+
+    def _answer(self, frame: object, writer: asyncio.StreamWriter) -> None:
+        if not (isinstance(frame, Publish) and b'"window"' in frame.payload):
+            super()._answer(frame, writer)
+            return
+        self.windows += 1
+        if self.windows == 2:
+            writer.write(encoder.msg(frame.reply, b"1", b"", MESSAGE))
+        else:
+            writer.write(encoder.hmsg(frame.reply, b"1", b"", END, b""))
+
+
+async def test_a_window_that_the_broker_ends_opens_again() -> None:
+    reader = Reader()
+    async with EndingBroker() as broker, mq9.connect(f"nats://{broker.address}") as client, client.work("box", reader):
+        await reader.until(lambda seen: "a" in seen)
 
 
 @pytest.mark.slow

@@ -211,7 +211,7 @@ def test_leader_of_level_3_is_asked_to_reply_to_outcomes(cluster: InProcessClust
     cluster.network.cut("a", "b")
 
 
-def test_a_request_ends_that_the_leader_drops(cluster: InProcessCluster) -> None:
+def test_a_window_fails_that_another_connection_repeats(cluster: InProcessCluster) -> None:
     """The client has repeated its FETCH on another connection, and the first connection is still open."""
     box = cluster.address_at("b")
     first, second = cluster["a"].client(), cluster["b"].client()
@@ -223,7 +223,21 @@ def test_a_request_ends_that_the_leader_drops(cluster: InProcessCluster) -> None
     cluster["b"].broker.on_command(second, f"$mq9.AI.MSG.FETCH.{box}".encode(), reply, b"", body)
     cluster.advance(1)
     assert cluster["a"].router.forwarder.in_flight == 0
-    assert first.received == []
+    assert first.decode(reply)["code"] == "UNAVAILABLE"
+
+
+def test_a_window_fails_that_the_leader_drops(cluster: InProcessCluster) -> None:
+    """A leader of release 0.6 does this to a repeated request."""
+    box = cluster.address_at("b")
+    client = cluster["a"].client()
+    client.command("MAILBOX.CREATE", {"name": box})
+    reply = open_window(client, box)
+    cluster.run()
+    fetcher = cluster["b"].partition(cluster.slot(box)).fetcher
+    fetcher.on_disconnected(*fetcher.long_polls_of)
+    cluster.advance(1)
+    assert cluster["a"].router.forwarder.in_flight == 0
+    assert client.decode(reply)["code"] == "UNAVAILABLE"
 
 
 class Worker:

@@ -27,6 +27,7 @@ from broker_node.cluster.view import ClusterView
 from broker_node.commands.request import Request, Route
 from broker_node.commands.windows import END, check_windows
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
+from mq9.errors import error
 from mq9.protocol.message import Fetched
 from mq9.protocol.requests import decode, fetch_decoder
 
@@ -157,6 +158,12 @@ class RelayedWindow(Request):
             self._continue(self)
         else:
             super().respond(payload, header)
+
+    def on_ended_elsewhere(self, result: bytes) -> None:
+        """A window has no timeout, so its client would wait for ever."""
+        super().on_ended_elsewhere(result)
+        if self.reply_to:
+            self.reply_error(error("UNAVAILABLE", reason="the broker of the mailbox has ended the window"))
 
     def _release(self, msg_ids: list[int], fence: str) -> None:
         """Return messages that the client has not received."""

@@ -113,7 +113,8 @@ class Fetcher:
         params = poll.params
         former = self.repeated_polls.find(params.request)
         if former is not None and former.done is not None and former.params.owner != params.owner:
-            self._drop(former)  # its client has given up that connection
+            # Usually the client has given up that connection. But a slow broker can pass on the older request last.
+            self._finish(former, error("UNAVAILABLE", reason="the request was repeated on another connection"), [])
         if params.feed and poll.window is None:  # a feed has one request at a time
             for former in [each for each in self.long_polls_of.get(params.owner, ()) if each.params.feed == params.feed]:
                 self._finish(former, None, [])

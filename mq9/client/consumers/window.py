@@ -92,9 +92,11 @@ class Window:
             self._set_timer(STALLED_S)
 
     def on_end(self) -> None:
-        """The broker has confirmed the end of a window."""
+        """The broker has confirmed the end of a window, or has ended it by itself."""
         if self._closing:
             self._closing.pop(0).set_result(None)
+        else:
+            self.on_lost()
 
     def on_lost(self, *, is_refused: bool = False) -> None:
         """The connection is lost, or the broker knows no windows."""

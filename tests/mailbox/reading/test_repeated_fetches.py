@@ -56,8 +56,15 @@ def test_replaced_connection_gets_no_message(broker: InProcessBroker) -> None:
     assert not fetch(broker, former, REPLY)
     assert not fetch(broker, worker, REPLY)
     broker.client().send("box", b"job")
-    assert not former.decode(REPLY)
+    assert former.decode(REPLY)["code"] == "UNAVAILABLE"
     assert [message["payload"] for message in worker.decode(REPLY)["messages"]] == ["job"]
+
+
+def test_window_learns_that_a_late_request_has_replaced_it(broker: InProcessBroker) -> None:
+    former, worker = broker.client(), broker.client()
+    assert not fetch(broker, worker, REPLY, window=1)
+    assert not fetch(broker, former, REPLY, window=1)
+    assert worker.decode(REPLY)["code"] == "UNAVAILABLE"
 
 
 def test_processes_with_one_reply_subject_stay_apart(broker: InProcessBroker) -> None:
