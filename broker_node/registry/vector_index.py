@@ -76,12 +76,6 @@ class VectorIndex:
         """Number of agents with at least one vector."""
         return len(self._block_of)
 
-    @property
-    def scanned(self) -> int:
-        """Number of rows that are not in the graph, so that each search compares them."""
-        graph = self._graph
-        return self._rows.count - (0 if graph is None else graph.rows)
-
     def add(self, doc: int, vectors: Vectors) -> None:
         """Set the vectors of a document. Each row has length 1."""
         if len(vectors):

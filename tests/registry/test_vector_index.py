@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker_node.registry.embedding import Vectors, unit
-from broker_node.registry.vector_index import GRAPH_CANDIDATES, VectorIndex
+from broker_node.registry.vector_index import GRAPH_CANDIDATES, GRAPH_ROWS_PER_STEP, VectorIndex
 
 RANDOM = np.random.default_rng(5)
 BYTE_ERROR = 0.01  # of a similarity, with one byte for each of only 16 dimensions
@@ -147,8 +147,7 @@ def test_new_agent_is_found_before_graph_contains_it(graph: tuple[VectorIndex, d
     index, _ = graph
     vector = rows(1)
     index.add(9000, vector)
-    assert index.scanned == 1
-    assert 9000 in answer(index, vector, limit=1)
+    assert 9000 in answer(index, vector, limit=1)  # only `step` adds to the graph
     while index.step():
         pass
     assert 9000 in answer(index, vector, limit=1)
@@ -169,8 +168,8 @@ def test_incomplete_graph_finds_all_agents_but_the_removed() -> None:
     pytest.importorskip("hnswlib")
     index, vectors = VectorIndex(16, exact_vectors_max=500), rows(6000)
     index.add_all(range(6000), [1] * 6000, vectors)
-    while index.scanned > 3000:
-        index.step()
+    for _ in range(3000 // GRAPH_ROWS_PER_STEP):
+        assert index.step()
     index.remove([5, 5995])
     for _ in range(2):
         found = [doc in answer(index, vectors[doc : doc + 1], limit=10) for doc in (4, 5, 5994, 5995)]
