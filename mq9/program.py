@@ -11,6 +11,7 @@ import dataclasses
 import errno
 import gc
 import json
+import math
 import os
 import signal
 import socket
@@ -26,6 +27,9 @@ from mq9.settings import flag
 
 T = TypeVar("T")
 EXAMINE_ALL_S: Final = 3600.0
+# Blocks of Python's allocator; an empty broker has about 400,000. With more, a collection of all objects could outlast the lease.
+EXAMINE_BLOCKS_MAX: Final = 1_500_000
+_GROWTH_MAX: Final = 2  # a larger process examines all objects only when it has grown by this factor
 _OLDEST: Final = 2  # generation of the garbage collector
 # Requests in flight consist of thousands of objects, which end without a collection. Full ones are as frequent as by default.
 _THRESHOLDS: Final = (10_000, 2, 2)
@@ -86,11 +90,14 @@ class ShortCollections:
     """A callback of the garbage collector: a collection examines only objects that are newer than the last full one.
 
     Otherwise each full collection stops a broker with many agents or mailboxes for a tenth of a second. Old objects in
-    reference cycles are rare. They are freed by the next collection after EXAMINE_ALL_S.
+    reference cycles are rare. They are freed by the next collection after EXAMINE_ALL_S. That collection would cost a large
+    broker its lease, so it waits until they may be half of its memory.
     """
 
-    def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, now_s: Callable[[], float] = time.monotonic, blocks: Callable[[], int] = sys.getallocatedblocks) -> None:
         self._now_s = now_s
+        self._blocks = blocks
+        self._blocks_min = math.inf  # of the checks since all objects were examined
         self._next_s = now_s() + EXAMINE_ALL_S
 
     def __call__(self, phase: str, info: Mapping[str, int]) -> None:
@@ -100,6 +107,15 @@ class ShortCollections:
             gc.freeze()
         else:
             self._next_s = self._now_s() + EXAMINE_ALL_S
+            self._check_size()
+
+    def _check_size(self) -> None:
+        blocks = self._blocks()
+        self._blocks_min = min(self._blocks_min, blocks)
+        if EXAMINE_BLOCKS_MAX < blocks < _GROWTH_MAX * self._blocks_min:
+            gc.freeze()
+        else:
+            self._blocks_min = math.inf
             gc.unfreeze()
 
 

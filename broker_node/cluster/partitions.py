@@ -24,13 +24,11 @@ from mq9.errors import Mq9Error, StorageError
 if TYPE_CHECKING:
     from broker_node.cluster.view import ClusterView
     from broker_node.dispatch.broker import Broker
+from mq9.program import EXAMINE_BLOCKS_MAX
 
 log = logging.getLogger("mq9.cluster")
 
 COLLECT_AFTER_S: Final = 60.0  # a collection of all objects stops a large broker for a tenth of a second, so many slots share one
-# Blocks of Python's allocator; an empty broker has about 400,000. With more, that collection could outlast the lease, which
-# closes all partitions, and so causes the next collection.
-COLLECT_BLOCKS_MAX: Final = 1_500_000
 AGENTS_LOADED_PER_S: Final = 5000  # by a broker under load; an idle one is several times as fast
 
 
@@ -149,9 +147,10 @@ class ServedPartitions:
 
     def _free_closed(self) -> None:
         """Closed partitions are in reference cycles. Let the next garbage collection examine old objects too, which it otherwise
-        does once an hour (mq9/program.py). A large broker waits for that."""
+        does at most once an hour (mq9/program.py). A large broker waits for that, because it could lose its lease, which closes
+        all partitions, and so causes the next collection."""
         self._will_collect = False
-        if sys.getallocatedblocks() <= COLLECT_BLOCKS_MAX:
+        if sys.getallocatedblocks() <= EXAMINE_BLOCKS_MAX:
             gc.unfreeze()
 
     # --- For the partitions ---------------------------------------------------------------------------------------

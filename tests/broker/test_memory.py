@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from broker_node.base.memory import available_bytes
-from mq9.program import EXAMINE_ALL_S, MALLOC_ARENAS, ShortCollections
+from mq9.program import EXAMINE_ALL_S, EXAMINE_BLOCKS_MAX, MALLOC_ARENAS, ShortCollections
 from mq9.testing.clock import ManualClock
 from tests.conftest import MakeServer
 from tests.support.server import ServerProcess
@@ -112,7 +112,7 @@ class _Ring:
 def test_old_objects_are_examined_once_an_hour() -> None:
     """A full collection of everything would stop the broker for too long."""
     clock = ManualClock()
-    collections = ShortCollections(clock.monotonic_s)
+    collections = ShortCollections(clock.monotonic_s, blocks=lambda: EXAMINE_BLOCKS_MAX)
     gc.callbacks.append(collections)
     try:
         old = _Ring()
@@ -130,6 +130,22 @@ def test_old_objects_are_examined_once_an_hour() -> None:
     finally:
         gc.callbacks.remove(collections)
         gc.unfreeze()
+
+
+def test_large_process_examines_old_objects_only_after_it_has_doubled() -> None:
+    """Otherwise a large broker would lose its lease each hour."""
+    clock, sizes = ManualClock(), [1, 10, 10, 19, 8, 16, 16, 31, 32]
+    blocks = iter(size * EXAMINE_BLOCKS_MAX for size in sizes)
+    collections, examined = ShortCollections(clock.monotonic_s, blocks.__next__), []
+    try:
+        for size in sizes:
+            clock.advance(EXAMINE_ALL_S)
+            collections("stop", {"generation": 2})
+            if gc.get_freeze_count() < 10_000:  # newer interpreters freeze a few objects themselves
+                examined.append(size)
+    finally:
+        gc.unfreeze()
+    assert examined == [1, 16, 32]
 
 
 THREADS_THAT_ALLOCATE = """
