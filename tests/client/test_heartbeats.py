@@ -117,3 +117,29 @@ async def test_forgotten_agent_returns_with_its_report(client: mq9.Client) -> No
         assert first._instance.lease_id == second._instance.lease_id
         assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id}))["agents"] == 2
     assert (await client.command("AGENT.KEEPALIVE", fields={"lease": first._instance.lease_id}))["agents"] == 0
+
+
+async def status_of(client: mq9.Client, agent: mq9.Agent) -> str:
+    for _ in range(2):  # the first may only wait for an earlier report
+        await beat(client)
+    [found] = (await client.command("AGENT.DISCOVER", fields={"name": agent.name, "status": "any"}))["agents"]
+    return str(found["status"])
+
+
+async def echo(text: str) -> str:
+    return text
+
+
+async def test_agent_whose_worker_has_failed_is_not_online(client: mq9.Client) -> None:
+    """As after the restore of an older backup, the broker knows neither the agent nor its mailbox."""
+    async with client.agent(f"Zebra {uuid.uuid4().hex[:8]}") as agent:
+        async with agent.work(echo) as worker:
+            await client.agent_unregister(name=agent.name)
+            await client.mailbox_remove(agent.address)
+            with pytest.raises(mq9.NotFound):
+                await worker.wait()
+            assert await status_of(client, agent) == "unavailable"
+        async with agent.work(echo):
+            assert await status_of(client, agent) == "online"
+            assert await (await client.submit(agent.address, "hello")).result() == "hello"
+        assert await status_of(client, agent) == "online"  # the program itself has ended this worker

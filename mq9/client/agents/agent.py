@@ -105,6 +105,7 @@ class Agent:
         if any(value is not None for value in self._limits.values()):
             await self._client.mailbox_update(mailbox, **self._limits)
         self.address = AgentAddress(mailbox)
+        self._instance.address = public_address(mailbox)
         dead_letters = dead_letter_address(mailbox)
         self._client.own_agents[self.name] = mailbox
         self._client.own_mailboxes.update({self.address: mailbox, public_address(dead_letters): dead_letters})
@@ -117,6 +118,7 @@ class Agent:
             raise
         self._instance.lease_id = lease_id if reply.get("leased") else ""
         self._instance.is_report_due = bool(self._report)
+        self._instance.has_lost_workers = False  # a REGISTER deletes the report
         self._is_tracked = "instances" in reply
         self._warn_of(reply.get("other_programs") or [])
 
@@ -163,6 +165,9 @@ class Agent:
         report, heartbeats, reply = self._report, self._heartbeats, None
         headers = {LEASE_HEADER: heartbeats.lease_id} if heartbeats is not None else {}
         own = {"name": self.name, "instance": self._identity["instance"], "mailbox": self.address.mailbox}
+        self._instance.has_lost_workers = heartbeats is not None and heartbeats.has_lost_workers(self._instance)
+        if self._instance.has_lost_workers:
+            own["status"] = "unavailable"
         try:
             reply = await client.channel.command("AGENT.REPORT", (), self._identity | report | own, headers, client.timeout_s)
         finally:

@@ -58,12 +58,19 @@ class WorkerPlan:
     def __init__(self, function: Function) -> None:
         self.concurrency = function.concurrency
         self._function = function
+        self._started: tuple[Consumer, Reading] | None = None
 
     def start(self, consumer: Consumer, reading: Reading) -> Workers:
+        self._started = consumer, reading
+        reading.heartbeats.on_worker_started(consumer.mail_address)
         return Workers(consumer.owner, reading, consumer, self._function)
 
     def close(self) -> None:
         self._function.close()
+        if self._started is not None:
+            (consumer, reading), self._started = self._started, None
+            has_failed = consumer._failure is not None  # noqa: SLF001  # programs get it from `wait`
+            reading.heartbeats.on_worker_ended(consumer.mail_address, has_failed=has_failed)
 
 
 class Workers:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from mq9.client.requests.commands import CommandClient
 from mq9.client.requests.turns import Turns
 from mq9.client.runtime.background import Signal, call_on
 from mq9.errors import Mq9Error
+from mq9.protocol.address import public_address
 
 log = logging.getLogger("mq9.client")
 
@@ -29,8 +31,10 @@ class Instance:
 
     name: str
     send_report: Callable[[CommandClient], Awaitable[None]]
+    address: str = ""  # the public one of its mailbox
     lease_id: str = ""  # of the lease to which the broker has attached it; empty with an older broker
     is_report_due: bool = False  # the broker may lack its latest report
+    has_lost_workers: bool = False  # as its latest report says
 
 
 class Heartbeats:
@@ -44,11 +48,14 @@ class Heartbeats:
         self._loop = loop
         self._instances: dict[Instance, None] = {}
         self._reports: dict[Instance, asyncio.Task[None]] = {}  # in progress
+        self._workers: Counter[str] = Counter()  # running consumers with a function, by public address
+        self._unserved: set[str] = set()  # own mailboxes whose last worker has ended with an error
         self._turns = Turns(client.channel.connection)
         self._is_due = Signal()
         self._task: asyncio.Task[None] | None = None
 
     def add(self, instance: Instance) -> None:
+        self._unserved.discard(instance.address)
         self._instances[instance] = None
         if self._task is None:
             call_on(self._loop, self._start)
@@ -61,6 +68,29 @@ class Heartbeats:
     def replace_lease(self) -> None:
         """The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat."""
         self.lease_id = secrets.token_hex(16)
+
+    def on_worker_started(self, mail_address: str) -> None:
+        call_on(self._loop, self._count_worker, public_address(mail_address), 1)
+
+    def on_worker_ended(self, mail_address: str, *, has_failed: bool) -> None:
+        """Call it on the background thread. A worker in `async with` raises no error, so its agent continues."""
+        address = public_address(mail_address)
+        self._count_worker(address, -1)
+        if has_failed and address not in self._workers and address in self._client.own_mailboxes:
+            self._unserved.add(address)
+            self._is_due.set()
+
+    def has_lost_workers(self, instance: Instance) -> bool:
+        """Whether the agent must report that it is unavailable."""
+        return instance.address in self._unserved
+
+    def _count_worker(self, address: str, change: int) -> None:
+        self._workers[address] += change
+        if not self._workers[address]:
+            del self._workers[address]
+        elif address in self._unserved:
+            self._unserved.discard(address)
+            self._is_due.set()
 
     def close(self) -> None:
         for instance in list(self._instances):
@@ -89,7 +119,8 @@ class Heartbeats:
         """Renew the lease, and start a REPORT for each instance that it does not cover."""
         await self._renew()
         for instance in list(self._instances):
-            is_covered = instance.lease_id == self.lease_id and not instance.is_report_due
+            is_reported = not instance.is_report_due and instance.has_lost_workers == self.has_lost_workers(instance)
+            is_covered = is_reported and instance.lease_id == self.lease_id
             if not is_covered and instance not in self._reports:
                 self._start_report(instance)
 
