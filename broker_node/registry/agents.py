@@ -112,7 +112,14 @@ class Agent:
     @property
     def shown_expires_ms(self) -> int:
         """When it expires without a further sign of life."""
-        return self.expires_ms if self.expires_ms < HELD_MS else self.seen_ms + 1000 * self.ttl_s
+        if self.expires_ms < HELD_MS or self.pulse is None:
+            return self.expires_ms
+        return max([self.seen_ms, *(lease.resumed_ms for lease in self.pulse.leases.values())]) + 1000 * self.ttl_s
+
+    @property
+    def resumed_ms(self) -> int:
+        """See `Pulse`."""
+        return 0 if self.pulse is None else self.pulse.resumed_ms
 
     @property
     def upkeep_ms(self) -> int:
@@ -148,7 +155,7 @@ class Agent:
         After a restart of the broker, `since_ms` is later than the last report, because agents could not
         report meanwhile.
         """
-        resumed_ms = 0 if self.pulse is None else self.pulse.resumed_ms
+        resumed_ms = self.resumed_ms
         renewed_ms = max(resumed_ms, self.leased_ms(self.instance))
         self.expected_since_ms = max(since_ms, resumed_ms)
         interval_s = self.heartbeat_s or default_s
@@ -160,7 +167,7 @@ class Agent:
         if self.roster is not None:
             self.roster.shown = self.roster.by_id.get(self.instance)
             for instance in self.roster.by_id.values():
-                instance.seen_ms = since_ms
+                instance.loaded_ms = since_ms
 
     def run_until(self, end_ms: int) -> None:
         """One of its instances runs until this time, whatever the intervals of its card are."""
@@ -172,7 +179,7 @@ class Agent:
         if self.is_stopped or now_ms >= self.offline_ms:
             return OFFLINE
         is_present = self.presence.is_connected and not self.presence.is_silent
-        is_expected = self.offline_ms != NEVER_MS or is_present or now_ms < self.last_seen_ms + SILENT_MS
+        is_expected = self.offline_ms != NEVER_MS or is_present or now_ms < max(self.last_seen_ms, self.resumed_ms) + SILENT_MS
         return self.status if is_expected or self.status in UNAVAILABLE else UNKNOWN
 
     def is_available(self, now_ms: int) -> bool:
@@ -252,6 +259,7 @@ class AgentTable:
         # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
         self.watchers: dict[str, Callable[[Agent], None]] = {}
         self.on_removed: Callable[[Agent], None] = ignore_result
+        self.on_due: Callable[[Agent], None] = ignore_result  # before a deadline takes effect; it may move the deadline
         self.by_name: dict[str, Agent] = {}
         self.by_doc: dict[int, Agent] = {}
         self.newest_order = 0  # no agent has a higher `order`
@@ -399,12 +407,17 @@ class AgentTable:
 
         Also mark the agents as unavailable whose heartbeats are missing.
         """
-        expired = list(self._expiry.pop_due(now_ms))
-        for agent in expired:
-            self.remove(agent)
+        expired = []
+        for agent in self._expiry.pop_due(now_ms):
+            self.on_due(agent)
+            if agent.expires_ms <= now_ms:
+                expired.append(agent)
+                self.remove(agent)
         for agent in self._offline.pop_due(now_ms):
-            self._unavailable.add(agent.name)
-            self._tell_watchers(agent)
+            self.on_due(agent)
+            if agent.offline_ms <= now_ms:
+                self._unavailable.add(agent.name)
+                self._tell_watchers(agent)
         return expired
 
     @property

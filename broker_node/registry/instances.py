@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from broker_node.registry.agents import Agent, AgentTable
 from broker_node.registry.clients import Presence
 from broker_node.registry.commits import Commit
+from broker_node.registry.pauses import Pauses
 from broker_node.registry.records import InstanceRow, Registration, Report, instance_key, pack
 from broker_node.registry.requests import AgentBody
 from broker_node.registry.roster import FIRST_PLACE, UNNAMED, Instance, Roster, instance_of, label_in, stored_label
@@ -66,6 +67,7 @@ class Instances:
         table: AgentTable,
         store: Store,
         *,
+        pauses: Pauses,
         default_heartbeat_s: int,
         may_store: Callable[[], bool],
         current: Callable[[str], Registration | None],
@@ -74,6 +76,7 @@ class Instances:
         self.limit = AGENT_INSTANCES_MAX  # for each agent
         self._table = table
         self._store = store
+        self._pauses = pauses
         self._heartbeat_s = default_heartbeat_s
         self._may_store = may_store
         self._current = current
@@ -190,7 +193,7 @@ class Instances:
                 self._write(change, primary, None)
             else:
                 roster.shown, agent.presence = primary, primary.presence
-                card = replace(card, updated_ms=primary.seen_ms)
+                card = replace(card, updated_ms=max(card.updated_ms, primary.seen_ms))
         if len(roster.by_id) > 1:
             self._account(change, roster)
         else:
@@ -202,7 +205,10 @@ class Instances:
         return max((self._end_ms(agent, each, now_ms) for each in roster.registered), default=0)
 
     def _end_ms(self, agent: Agent, instance: Instance, now_ms: int) -> int:
-        return instance.runs_until_ms(self._heartbeat_s, now_ms, agent.leased_ms(instance.id))
+        since_ms = max(instance.since_ms, agent.leased_ms(instance.id))
+        if agent.pulse is not None and agent.pulse.is_running:
+            since_ms = max(since_ms, self._pauses.resumed_ms(since_ms))
+        return instance.runs_until_ms(self._heartbeat_s, now_ms, since_ms)
 
     def _running(self, change: Change, roster: Roster) -> set[Instance]:
         return {each for each in roster.registered if self._end_ms(change.agent, each, change.now_ms) > change.now_ms}
@@ -228,8 +234,8 @@ class Instances:
     def _found_roster(self, change: Change, current: Registration) -> Roster:
         """A second instance has appeared."""
         agent, is_active = change.agent, change.staged is None
-        seen_ms = agent.expected_since_ms if is_active else current.updated_ms
-        first = Instance(change.sole_id, FIRST_PLACE, seen_ms, presence=agent.presence)
+        seen_ms, loaded_ms = (agent.last_seen_ms, agent.expected_since_ms) if is_active else (current.updated_ms, 0)
+        first = Instance(change.sole_id, FIRST_PLACE, seen_ms=seen_ms, loaded_ms=loaded_ms, presence=agent.presence)
         roster = agent.roster = Roster({first.id: first}, shown=first)
         report = read_report(self._store, agent.key) if is_active else None
         self._write(change, first, current if report is None else _as_reported(current, report))
@@ -249,7 +255,7 @@ class Instances:
             lapsed = [each for each in roster.by_id.values() if not each.has_card]
             if not lapsed:
                 raise error("LIMIT_EXCEEDED", reason=f"{self.limit} instances run this agent")
-            self._remove(change, roster, min(lapsed, key=lambda each: each.seen_ms))
+            self._remove(change, roster, min(lapsed, key=lambda each: each.since_ms))
         return roster.add(instance_id, change.now_ms, is_newest=is_newest)
 
     def _replace_card(self, change: Change, card: Registration) -> None:

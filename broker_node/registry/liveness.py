@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from broker_node.base.holdings import holds
 from broker_node.registry.agents import Agent, AgentTable, Deadlines
 from broker_node.registry.instances import Change
+from broker_node.registry.pauses import Pauses
 from broker_node.registry.pulses import GAP_MS_MIN, NEVER_MS, Lease, Pulse, Renewal
 from broker_node.registry.records import PulseRow, Registration, pulse_key
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, instance_of
@@ -43,6 +44,7 @@ class Liveness:
         clock: Clock,
         rights: Rights,
         *,
+        pauses: Pauses,
         refresh: Callable[[Agent], None],
         call_soon: Callable[[Callable[[], None]], object],
     ) -> None:
@@ -51,9 +53,10 @@ class Liveness:
         self._table = table
         self._clock = clock
         self._rights = rights
+        self._pauses = pauses
         self._refresh = refresh
         self._call_soon = call_soon
-        self._lapses: Deadlines[Lease] = Deadlines(lambda lease: lease.seen_ms + lease.span_ms if lease.is_held else NEVER_MS)
+        self._lapses: Deadlines[Lease] = Deadlines(lambda lease: lease.lapses_ms)
         self._visits: dict[Agent, None] = {}
         self._has_next_turn = False
 
@@ -65,7 +68,8 @@ class Liveness:
         if agent.gone or agent.is_unregistering:
             return
         pulse = agent.pulse = agent.pulse or Pulse()
-        previous_ms = pulse.beat_ms or agent.last_seen_ms or change.now_ms
+        self.excuse(agent)
+        previous_ms = max(pulse.beat_ms or agent.last_seen_ms, pulse.resumed_ms) or change.now_ms
         pulse.beat_ms, pulse.gap_ms = change.now_ms, max(GAP_MS_MIN, change.now_ms - previous_ms)
         lease = pulse.leases.get(instance_id)
         if lease is not None and lease_key not in (None, lease.key):
@@ -91,8 +95,21 @@ class Liveness:
     def lapse(self, now_ms: int) -> None:
         """Give the members of silent leases their deadlines."""
         for lease in list(self._lapses.pop_due(now_ms)):
-            lease.is_held = False
-            self._visit_members(lease)
+            lease.resumed_ms = self._pauses.resumed_ms(lease.seen_ms)
+            if now_ms < lease.lapses_ms:
+                self._lapses.update(lease)
+            else:
+                lease.is_held = False
+                self._visit_members(lease)
+
+    def excuse(self, agent: Agent) -> bool:
+        """Do not count the pauses of the broker against a running agent. Returns whether its deadlines must move."""
+        if (pulse := agent.pulse) is None or not pulse.is_running:
+            return False
+        since_ms = max(agent.seen_ms, pulse.beat_ms, pulse.loaded_ms)
+        before_ms = pulse.resumed_ms
+        pulse.resumed_ms = max(before_ms, self._pauses.resumed_ms(since_ms) if since_ms else 0)
+        return pulse.resumed_ms > before_ms
 
     def is_leased(self, name: str, instance_id: str, lease_key: bytes) -> bool:
         """Whether a KEEPALIVE for this lease renews the instance."""
@@ -116,8 +133,8 @@ class Liveness:
         """An agent comes from the store. If it was running, only its former leader knew its last heartbeat."""
         if (pulse := agent.pulse) is None or (row := pulse.row) is None:
             return
-        pulse.resumed_ms = row.resumed_ms if row.last_seen_ms else now_ms
-        agent.last_seen_ms = max(agent.last_seen_ms, row.last_seen_ms or now_ms - (1000 * agent.heartbeat_s or GAP_MS_MIN))
+        pulse.loaded_ms = pulse.resumed_ms = now_ms if pulse.is_running else row.resumed_ms
+        agent.last_seen_ms = max(agent.last_seen_ms, row.last_seen_ms)
         for instance_id, lease_key in row.leases.items():
             self._attach(agent, pulse, instance_id, lease_key)
 
@@ -222,7 +239,7 @@ def _silent_ms(agent: Agent, pulse: Pulse) -> int:
     """When the agent has missed its heartbeats."""
     since_ms = max(pulse.beat_ms, agent.last_seen_ms, pulse.resumed_ms)
     silent_ms = agent.offline_ms if agent.offline_ms != NEVER_MS else since_ms + HEARTBEATS_MISSED_MAX * pulse.gap_ms
-    if max(pulse.beat_ms, agent.seen_ms) < pulse.resumed_ms:
+    if max(pulse.beat_ms, agent.seen_ms) < pulse.loaded_ms:
         return min(silent_ms, pulse.resumed_ms + _RESUMED_MS_MAX)
     return max(silent_ms, pulse.beat_ms + 1000 * HEARTBEATS_MISSED_MAX)  # the deadlines move only after the commit of a change
 

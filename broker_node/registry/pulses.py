@@ -36,6 +36,7 @@ class Lease:
     is_held: bool = False
     seen_ms: int = 0  # the last KEEPALIVE
     previous_ms: int = 0  # the one before it
+    resumed_ms: int = 0  # see `Pauses.resumed_ms`; it is set when the lease seems to lapse
     span_ms: int = 0  # no member lapses sooner after a KEEPALIVE
     author: Author | None = None  # of the last KEEPALIVE
     policy: object = None  # the access document of that time
@@ -51,6 +52,11 @@ class Lease:
         """The time from which the deadlines of its members count."""
         return HELD_MS if self.is_held else self.seen_ms
 
+    @property
+    def lapses_ms(self) -> int:
+        """When it is not held any more, without a further KEEPALIVE."""
+        return max(self.seen_ms, self.resumed_ms) + self.span_ms if self.is_held else NEVER_MS
+
 
 @dataclass(slots=True, eq=False)
 class Pulse:
@@ -60,5 +66,11 @@ class Pulse:
     leases: dict[str, Lease] = field(default_factory=dict)  # by instance
     beat_ms: int = 0  # its last REGISTER or REPORT on this broker
     gap_ms: int = GAP_MS_MIN  # between the last two
-    resumed_ms: int = 0  # when a leader has loaded it as running; no deadline counts from an earlier time
+    loaded_ms: int = 0  # when a leader has loaded it as running
+    resumed_ms: int = 0  # that time, or a later one after a pause of the broker; no deadline counts from an earlier time
     due_ms: int = NEVER_MS  # when `row` is outdated
+
+    @property
+    def is_running(self) -> bool:
+        """Whether its row does not say that it is silent."""
+        return self.row is None or not self.row.last_seen_ms

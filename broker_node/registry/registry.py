@@ -40,6 +40,7 @@ from broker_node.registry.instances import Change, Instances
 from broker_node.registry.jobs import IndexJob, LoadJob, RemoveJob
 from broker_node.registry.liveness import Liveness, Rights
 from broker_node.registry.parked_documents import ParkedDocuments
+from broker_node.registry.pauses import Pauses
 from broker_node.registry.pulses import Pulse, Renewal
 from broker_node.registry.records import ACTIVE, Hold, Registration, Report, pack, pulse_key, report_key
 from broker_node.registry.requests import AgentBody, parse_agent, parse_discover
@@ -135,15 +136,20 @@ class Registry:
         on_size = ignore_result if host.space is None else host.space.add_bytes
         self.table = AgentTable(settings.max_agents, on_size, host.signer_of)
         self.held = HeldNames(settings.max_agents, host.may_hold_names, host.has_users)
+        self.pauses = Pauses(clock.wall_ms())
         self.instances = Instances(
             self.table,
             store,
+            pauses=self.pauses,
             default_heartbeat_s=settings.agent_heartbeat_s,
             may_store=host.may_track_instances,
             current=self._current,
         )
-        self.liveness = Liveness(self.table, clock, host.rights, refresh=self._refresh, call_soon=call_soon_threadsafe)
+        self.liveness = Liveness(
+            self.table, clock, host.rights, pauses=self.pauses, refresh=self._refresh, call_soon=call_soon_threadsafe
+        )
         self.table.on_removed = self.liveness.forget
+        self.table.on_due = self._postpone
         self._may_keep_pulses = host.may_keep_pulses
         self._space = host.space
         self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder)
@@ -268,7 +274,7 @@ class Registry:
             raise error("UNAVAILABLE", reason="the slot of this agent is moving to a broker with an intact copy, retry")
 
     def _load(self, loaded: Loaded) -> None:
-        agents, now_ms = loaded.agents, self._clock.wall_ms()
+        agents, now_ms = loaded.agents, self.expire()
         for key, hold in loaded.holds.items():
             self.held.add(key, hold, now_ms)
         for agent in agents:
@@ -570,6 +576,7 @@ class Registry:
     def expire(self) -> int:
         """Remove all expired agents from the table. Returns the time in milliseconds since 1970."""
         now_ms = self._clock.wall_ms()
+        self.pauses.observe(now_ms)
         self.liveness.lapse(now_ms)
         for agent in self.table.expire(now_ms):
             self.background.submit(RemoveJob([agent.doc]))
@@ -600,6 +607,7 @@ class Registry:
             if commit is None or agent.is_unregistering:
                 self.table.upkeep.update(agent)
                 continue
+            self._postpone(agent)
             with commit.atomic():
                 self._settle(self._change(agent, commit, now_ms))
 
@@ -821,10 +829,16 @@ class Registry:
     def _refresh(self, agent: Agent) -> None:
         if self.table.by_name.get(agent.name) is agent:
             shown, now_ms = agent.roster.shown if agent.roster is not None else None, self._clock.wall_ms()
-            self._set_deadlines(agent, agent.last_seen_ms if shown is None else shown.seen_ms, now_ms)
+            self._set_deadlines(agent, agent.last_seen_ms if shown is None else shown.since_ms, now_ms)
             self.table.refresh(agent, now_ms)
 
+    def _postpone(self, agent: Agent) -> None:
+        """A deadline of the agent has come. Only then a pause moves it, because a visit to all agents would be another pause."""
+        if self.liveness.excuse(agent):
+            self._refresh(agent)
+
     def _set_deadlines(self, agent: Agent, since_ms: int, now_ms: int) -> None:
+        self.liveness.excuse(agent)
         agent.expect_heartbeat(self._settings.agent_heartbeat_s, since_ms)
         if agent.roster is not None:
             agent.run_until(self.instances.runs_until_ms(agent, agent.roster, now_ms))

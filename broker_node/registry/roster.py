@@ -46,7 +46,8 @@ class Instance:
 
     id: str
     place: int  # a newer instance has a higher one
-    seen_ms: int = 0  # its last request, or when this broker loaded it
+    seen_ms: int = 0  # its last request to this broker
+    loaded_ms: int = 0  # no deadline counts from an earlier time
     has_card: bool = False  # False: it has lapsed, and must register again
     ttl_s: int = 0
     heartbeat_s: int = 0
@@ -63,17 +64,22 @@ class Instance:
             self.ttl_s, self.heartbeat_s, self.status = card.ttl_s, card.heartbeat_s, card.status
             self.program = stored_label(card, "program")
 
-    def runs_until_ms(self, default_heartbeat_s: int, now_ms: int, leased_ms: int) -> int:
-        """When it lapses without a further sign of life. See `Agent.leased_ms`."""
+    @property
+    def since_ms(self) -> int:
+        """The time from which its deadlines count, apart from its lease and from pauses of the broker."""
+        return max(self.seen_ms, self.loaded_ms)
+
+    def runs_until_ms(self, default_heartbeat_s: int, now_ms: int, since_ms: int) -> int:
+        """When it lapses without a sign of life after `since_ms`."""
         missed_s = HEARTBEATS_MISSED_MAX * (self.heartbeat_s or default_heartbeat_s)
         if missed_s or self.ttl_s:
-            return max(self.seen_ms, leased_ms) + 1000 * min(filter(None, (missed_s, self.ttl_s)))
-        return (now_ms if self.presence.is_connected else self.seen_ms) + SILENT_MS
+            return since_ms + 1000 * min(filter(None, (missed_s, self.ttl_s)))
+        return (now_ms if self.presence.is_connected else self.since_ms) + SILENT_MS
 
     @property
     def forgotten_ms(self) -> int:
         """When it loses its place, if it has lapsed."""
-        return self.seen_ms + 1000 * AGENT_INSTANCE_PLACE_S
+        return self.since_ms + 1000 * AGENT_INSTANCE_PLACE_S
 
 
 @dataclass(slots=True, eq=False)

@@ -7,6 +7,7 @@ first. The test turns the loop by hand.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable, Iterable, Mapping
 from itertools import count
 from pathlib import Path
@@ -98,6 +99,7 @@ class Member(RegistryBroker):
             RegistryHost(make_embedder=self._make_embedder),
         )
         self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
+        self.registry.pauses.gap_ms_max = math.inf  # the time passes without ticks
         self.registry.join_cluster(self._commit_of, SLOTS)
         self.coordinator = DiscoveryCoordinator(self.registry, self, self.clock, cluster.hooks)
         links = cluster.network.join(self.name)

@@ -6,6 +6,7 @@ The test runs the event loop and controls the embedding model.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -127,6 +128,7 @@ class RegistryBroker:
         )
         self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
         self.registry.background.small_cards_max = self.small_cards_max
+        self.registry.pauses.gap_ms_max = math.inf  # the time passes without ticks
         self.registry.start()
 
     def _make_embedder(self, settings: Settings, clock: Clock) -> Embedder | None:

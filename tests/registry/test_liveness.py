@@ -283,9 +283,25 @@ def test_restart_keeps_a_live_agent_and_its_lease(server: InProcessBroker) -> No
     Program(server).start("ada").run(120)
     before = stored(server)
     restart(server, down_s=1000)
-    assert server.clock.wall_ms() - found(server)["ada"]["last_seen_ms"] == 10_000
+    assert statuses(server) == ["online"]
     assert Program(server).run(50) == {1}
     assert (statuses(server), stored(server)) == (["online"], before)
+
+
+@pytest.mark.parametrize("instances", [1, 2])
+def test_last_seen_is_not_the_time_of_a_restart(server: InProcessBroker, instances: int) -> None:
+    """With two instances, the card of the older one returns."""
+    seen_ms = server.clock.wall_ms()
+    Program(server).start("ada", description="old", heartbeat=20)
+    if instances == 2:
+        Program(server, OTHER).start("ada", description="new")
+    restart(server, down_s=1000)
+    assert found(server)["ada"]["last_seen_ms"] == seen_ms
+    server.advance(31)
+    server.loop.run_until(lambda: found(server)["ada"]["description"] == "old")
+    assert found(server)["ada"]["last_seen_ms"] == seen_ms
+    server.advance(30)
+    assert [(each["status"], each["last_seen_ms"]) for each in found(server, status="any").values()] == [("offline", seen_ms)]
 
 
 @pytest.mark.parametrize("is_noticed", [True, False])
@@ -375,6 +391,58 @@ def test_lookup_by_name_needs_only_its_shard(tmp_path: Path) -> None:
     reply = nodes.late(nodes[asking].send_discover({"name": "ada"}))
     assert (reply["agents"], reply["partial"]) == ([], True)
     nodes.close()
+
+
+# --- Pauses of the broker ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("pause", ["advance", "jump_wall"], ids=["frozen", "asleep"])
+def test_pause_expires_no_live_agent(scene: Scene, pause: str) -> None:
+    host = scene.host
+    live, dead = Program(host).start("ada", "bob", ttl=40), Program(host, OTHER).start("cleo", ttl=40)
+    for name, fields in (("dan", {"heartbeat": 10}), ("eve", {})):
+        live.client.publish("AGENT.REGISTER", {"name": name, "ttl": 40, **fields})
+        host.loop.run_until(lambda: bool(live.client.received))
+        live.client.received.clear()
+        live.client.command("AGENT.REPORT", {"name": name})
+    assert (live.keep_alive(), dead.keep_alive(9)) == (2, 1)
+    seen, before = {name: agent["last_seen_ms"] for name, agent in found(host).items()}, stored(host)
+    getattr(host.clock, pause)(3600)
+    assert {name: agent["last_seen_ms"] for name, agent in found(host).items()} == seen
+    assert {agent["expires_at"] for agent in found(host).values()} == {host.clock.wall_ms() // 1000 + 40}
+    host.advance(29)
+    assert (statuses(host), stored(host)) == (["online"] * 5, before)
+    assert live.keep_alive(2) == 2
+    assert statuses(host) == ["online", "online", "offline", "offline", "online"]
+    host.advance(10)
+    assert sorted(found(host, status="any")) == ["ada", "bob"]
+
+
+def test_pause_lets_no_instance_lapse(server: InProcessBroker) -> None:
+    old, new = Program(server).start("ada", description="old"), Program(server, OTHER).start("ada", description="new")
+    server.clock.advance(3600)
+    assert old.run(20) == {1}
+    assert (found(server)["ada"]["description"], found(server)["ada"]["instances"], new.keep_alive()) == ("new", 2, 1)
+
+
+def test_pause_does_not_revive_a_silent_agent(server: InProcessBroker) -> None:
+    Program(server).start("ada").keep_alive(31)
+    dead = found(server, status="any")
+    server.clock.advance(20)
+    assert (found(server, status="any"), statuses(server)) == (dead, ["offline"])
+    server.clock.advance(50)
+    assert statuses(server) == []
+
+
+def test_frequent_pauses_keep_no_dead_agent_or_instance(server: InProcessBroker) -> None:
+    live = Program(server).start("ada", description="live")
+    Program(server, OTHER).start("ada", "bob", description="dead", ttl=25).keep_alive(0)
+    for _ in range(8):
+        server.clock.advance(100)
+        assert live.call("REPORT", "ada")["leased"]
+        server.advance(5)
+    server.loop.run_until(lambda: not server.broker.registry._staged)
+    assert [agent["description"] for agent in found(server, status="any").values()] == ["live"]
 
 
 # --- Without a lease --------------------------------------------------------------------------------------------

@@ -1,0 +1,46 @@
+"""The times in which this broker has not run, and so could not hear its agents. No clock; see docs/design/liveness.md#pauses."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from mq9.limits import RECLAIM_TICK_S
+
+RECONNECT_MS_MAX: Final = 10_000  # a client may have given up its connection during a pause
+PAUSES_MAX: Final = 1024  # an agent that has been silent for more pauses gets no time for the oldest
+
+
+class _Pause(NamedTuple):
+    end_ms: int
+    earlier_ms: int  # the length of all pauses before it
+
+
+class Pauses:
+    """Finds pauses in the broker time, so a frozen process, a sleeping machine and a step of the cluster's time are alike."""
+
+    def __init__(self, now_ms: int) -> None:
+        self.gap_ms_max = 2000 * RECLAIM_TICK_S  # without a pause, the broker calls `observe` at each tick
+        self._observed_ms = now_ms
+        self._total_ms = 0
+        self._pauses: deque[_Pause] = deque(maxlen=PAUSES_MAX)
+
+    def observe(self, now_ms: int) -> None:
+        """The broker runs."""
+        gap_ms, self._observed_ms = now_ms - self._observed_ms, now_ms
+        if gap_ms > self.gap_ms_max:
+            self._pauses.append(_Pause(now_ms, self._total_ms))
+            self._total_ms += gap_ms
+
+    def resumed_ms(self, seen_ms: int) -> int:
+        """The time from which deadlines count after a sign of life at `seen_ms`; 0 if no pause has followed it.
+
+        Only the first seconds of the pauses count twice, so frequent pauses do not keep a dead agent.
+        """
+        if not self._pauses or self._pauses[-1].end_ms <= seen_ms:
+            return 0
+        first = self._pauses[bisect_right(self._pauses, seen_ms, key=attrgetter("end_ms"))]
+        paused_ms = self._total_ms - first.earlier_ms
+        return min(seen_ms + paused_ms + min(paused_ms, RECONNECT_MS_MAX), self._pauses[-1].end_ms)
