@@ -69,8 +69,7 @@ class WorkerPlan:
         self._function.close()
         if self._started is not None:
             (consumer, reading), self._started = self._started, None
-            has_failed = consumer._failure is not None  # noqa: SLF001  # programs get it from `wait`
-            reading.heartbeats.on_worker_ended(consumer.mail_address, has_failed=has_failed)
+            reading.heartbeats.on_worker_ended(consumer.mail_address, consumer.wait)
 
 
 class Workers:

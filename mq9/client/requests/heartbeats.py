@@ -50,6 +50,7 @@ class Heartbeats:
         self._reports: dict[Instance, asyncio.Task[None]] = {}  # in progress
         self._workers: Counter[str] = Counter()  # running consumers with a function, by public address
         self._unserved: set[str] = set()  # own mailboxes whose last worker has ended with an error
+        self._checks: set[asyncio.Task[None]] = set()  # of workers that have just ended
         self._turns = Turns(client.channel.connection)
         self._is_due = Signal()
         self._task: asyncio.Task[None] | None = None
@@ -72,13 +73,22 @@ class Heartbeats:
     def on_worker_started(self, mail_address: str) -> None:
         call_on(self._loop, self._count_worker, public_address(mail_address), 1)
 
-    def on_worker_ended(self, mail_address: str, *, has_failed: bool) -> None:
-        """Call it on the background thread. A worker in `async with` raises no error, so its agent continues."""
+    def on_worker_ended(self, mail_address: str, outcome: Callable[[], Awaitable[None]]) -> None:
+        """Call it on the background thread. `outcome` raises the error that has ended the worker, if there is one."""
         address = public_address(mail_address)
         self._count_worker(address, -1)
-        if has_failed and address not in self._workers and address in self._client.own_mailboxes:
-            self._unserved.add(address)
-            self._is_due.set()
+        if address in self._client.own_mailboxes:
+            self._checks.add(check := self._loop.create_task(self._check_outcome(address, outcome)))
+            check.add_done_callback(self._checks.discard)
+
+    async def _check_outcome(self, address: str, outcome: Callable[[], Awaitable[None]]) -> None:
+        """A worker in `async with` raises no error in the program, so its agent continues."""
+        try:
+            await outcome()
+        except Mq9Error:
+            if address not in self._workers:
+                self._unserved.add(address)
+                self._is_due.set()
 
     def has_lost_workers(self, instance: Instance) -> bool:
         """Whether the agent must report that it is unavailable."""
