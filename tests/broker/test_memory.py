@@ -132,7 +132,7 @@ def test_old_objects_are_examined_once_an_hour() -> None:
         gc.unfreeze()
 
 
-def test_large_process_examines_old_objects_only_after_it_has_doubled() -> None:
+def test_large_process_examines_all_only_after_doubling() -> None:
     """Otherwise a large broker would lose its lease each hour."""
     clock, sizes = ManualClock(), [1, 10, 10, 19, 8, 16, 16, 31, 32]
     blocks = iter(size * EXAMINE_BLOCKS_MAX for size in sizes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 from collections import Counter
 from typing import Any, Final
 
@@ -78,6 +79,7 @@ def _round(broker: InProcessBroker, number: int) -> Counter[str]:
 @pytest.mark.slow
 def test_expired_things_leave_nothing_behind() -> None:
     broker = InProcessBroker(embedding="none", audit_retention_s=86_400)
+    broker.broker.registry.pauses.gap_ms_max = math.inf  # the time passes without ticks
     collections = ShortCollections()
     gc.callbacks.append(collections)
     try:
