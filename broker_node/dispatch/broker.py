@@ -165,7 +165,8 @@ class Broker:
         self.accounts = open_accounts(self.access, settings.max_mailboxes)
         self.registry = self._open_registry()
         self.flows = Flows(self.counters)
-        self.lag_reporter = LagReporter(self.store, clock, self._partitions, lambda: self.commit.stats.changes)
+        self.lag_reporter = LagReporter(self.store, clock, self._partitions)
+        self.commit.on_committed = self.lag_reporter.changed.add
         self._housekeeping = Housekeeping(self.store, self.commit, self.accounts, clock, self._partitions)
 
         # Each extension gets this broker, and can find the parts of the earlier ones.

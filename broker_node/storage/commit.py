@@ -174,6 +174,7 @@ class GroupCommit:
         self.batch = Batch()
         self.stats = CommitStats(inline=mode != "thread")
         self.flush_output: Callable[[], None] = ignore_result  # writes what waits for the sockets; the connections set it
+        self.on_committed: Callable[[Batch], None] = ignore_result  # gets each durable batch, after its completions
         self._before_seal: BeforeSeal = ignore_result
         self._on_failure: OnFailure = ignore_result
         self._is_replicated = is_replicated
@@ -323,6 +324,7 @@ class GroupCommit:
             self.flush_output()  # before the loop reads more input
         if group.batch.bytes_staged:
             self.stats.on_committed(group.batch, len(group.waiting), sync_s)
+            self.on_committed(group.batch)
             self._choose_thread(commit_s)
         else:
             self.stats.completions += len(group.waiting)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from broker_node.mailbox.reports.waiting import Partition
     from mq9.clock import Clock
 
-ALERT_PERCENT: Final = 85  # of a limit
+ALERT_PERCENT: Final = 85  # of a limit; above TRIM_FRACTION, from which a mailbox is in `StorageBackend.large`
 MAILBOXES_MAX: Final = 1000  # that are reported
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
 REST: Final = 100  # after a round, the walk rests so many times as long as it has worked
@@ -89,13 +89,15 @@ class Fullness:
         self.quotas = {each.owner: QuotaNeed(sum(needed[name] for name in each.accounts), each.limit_bytes) for each in quotas}
 
     def _find_mailboxes(self, partition: Partition, found: dict[int, int]) -> Iterator[int]:
-        """Only a mailbox in memory can grow. One that was found stays in the report when it becomes idle."""
+        """Only a mailbox in memory can grow, and its backend knows the large ones. One that was found stays in the report."""
         mailboxes, shard = partition.mailboxes, partition.mailboxes.durable.shard
         known = {number for number in self.mailboxes if shard is None or number >> SEQUENCE_BITS in shard}
-        for number in (*known, *mailboxes.by_id):
+        for number in known.union(mailboxes.durable.large, mailboxes.memory.large):
             mailbox = mailboxes.by_mailbox_id(mailboxes.durable, number) if number in known else mailboxes.by_id.get(number)
-            if mailbox is not None and len(found) < MAILBOXES_MAX and (percent := _alarming_percent(partition, mailbox)):
-                found[number] = percent
+            if mailbox is not None:
+                mailbox.backend.note_size(mailbox)  # it may have become small
+                if len(found) < MAILBOXES_MAX and (percent := _alarming_percent(partition, mailbox)):
+                    found[number] = percent
             yield 1
 
 

@@ -1,7 +1,7 @@
 """Finds the consumer groups with the largest lag on this broker, for `mq9 cluster status`, and sums for the metrics.
 
-This costs the path of a message nothing: the reporter walks over the rows of all groups again and again,
-reads a limited number of rows at each tick, and counts keys. It reads only the oldest message of each group.
+The reporter works in rounds, reads a limited number of rows at each tick, and counts keys. It reads only the oldest message of
+each group. A round visits the mailboxes that have changed, and those that the previous one has counted: see watchlist.py.
 The result is as old as one round: two seconds, or a minute for 10,000 groups with a large lag. After a round, the reporter rests
 in proportion to its work, so that it never needs much of a slow processor.
 
@@ -16,7 +16,6 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -26,8 +25,10 @@ from broker_node.mailbox.model import HIDDEN_PREFIX, STREAM_PREFIX, Definition, 
 from broker_node.mailbox.reading.delivery import StoredDelivery
 from broker_node.mailbox.reports.deadlocks import Holding
 from broker_node.mailbox.reports.fullness import ALERT_PERCENT, Fullness, QuotaNeed
+from broker_node.mailbox.reports.letter_counts import LetterCounts
 from broker_node.mailbox.reports.stuck import Sample, examine
 from broker_node.mailbox.reports.unread import REDRIVE_GROUP, UnreadMailboxes
+from broker_node.mailbox.reports.watchlist import SEEK_ROWS, ChangedRows, Watchlist
 from broker_node.mailbox.tasks.task_store import TaskHead
 from broker_node.mailbox.tasks.wait_terms import PAUSED
 from broker_node.storage.archive import ArchiveReader
@@ -41,7 +42,6 @@ from broker_node.storage.layout import (
     mailbox_key,
     pack_u64,
     slot_of,
-    slot_range,
     task_key,
     tier_range,
     unpack_acked_key,
@@ -81,11 +81,11 @@ _BY_MAILBOX: Final = (
     "public",
 )
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
-REREAD_S: Final = 60.0  # without commits, the rows are read only so often, to find damage
+REREAD_S: Final = 60.0  # without commits, rows are read only so often
+REREAD_MAILBOXES: Final = 250  # idle mailboxes that are then read too, in turns, to find damage
 REST: Final = 50  # after a round, the reporter rests so many times as long as it has worked
 _ROWS_PER_TICK: Final = 1000  # less than a millisecond, ten times a second
 _CHUNK: Final = 250
-_SEEK_ROWS: Final = 5  # one lookup in the store takes as long as reading this many rows
 _RANGES_MAX: Final = 1000  # of one group; the messages of further ranges count as not acknowledged
 _FAILED_MAX: Final = 1000  # of one mailbox; the dead letters of further tasks count as other messages
 _head: Final = msgspec.msgpack.Decoder(TaskHead).decode
@@ -196,22 +196,20 @@ class _Lag(NamedTuple):
 class LagReporter:
     """Reads a part of the rows in each `step`; `worst` returns the result of the last complete round."""
 
-    def __init__(
-        self,
-        store: Store,
-        clock: Clock,
-        partitions: Callable[[], Iterable[Partition]] = tuple,
-        version: Callable[[], object] = object,
-    ) -> None:
-        """`partitions`: for their leases and waiting tasks. `version` changes with each commit."""
-        self._version = version
-        self._stored: tuple[object, Backlog] = None, Backlog()  # the sums of the rows, and what they depend on
+    def __init__(self, store: Store, clock: Clock, partitions: Callable[[], Iterable[Partition]] = tuple) -> None:
+        """`partitions`: for their leases and waiting tasks."""
+        self.changed = ChangedRows()  # since the beginning of the round. The owner adds each commit
+        self._stored: tuple[object, Backlog] = None, Backlog()  # the sums of the rows, and what they depend on besides commits
         self._partitions = partitions
         self.backlog = Backlog()  # of the last complete round
         self.is_disk_full = False  # at the last step. Heartbeats contain it, and continue when the store is closed
         self._sums = Backlog()
         self._submitted: dict[int, Sample] = {}  # by mailbox id, from the same rows as `_stored`
         self._asking: dict[int, Sample] = {}  # the same
+        self._lagging: set[int] = set()  # the same: the mailboxes with a message that a group may have leased
+        self._watchlist = Watchlist(store)
+        self._letters = LetterCounts(store, self._definition)
+        self._period = -1.0  # of REREAD_S, in which idle mailboxes were last read
         self._store = store
         self._messages = ArchiveReader(store)
         self._clock = clock
@@ -243,6 +241,7 @@ class LagReporter:
         """Read some rows of the slots that are served here. Returns new damage, with its slot."""
         self._served = served
         self.is_disk_full = not self._store.stat().writable
+        self.changed.limit()
         self._unread.step(served)
         self._fullness.step()
         now_s = self._clock.monotonic_s()
@@ -267,17 +266,14 @@ class LagReporter:
         except StorageError as failure:
             log.debug("cannot read the lag of consumer groups: %s", failure)
             self._walk = None
+            self._watchlist.add_all()
 
     def _round(self) -> Iterator[int]:
-        """Visit all groups of all served slots. Yields how many rows each step has read."""
-        ranges = _ranges(tuple(self._served))
-        source = self._version(), ranges, self._clock.monotonic_s() // REREAD_S
-        if source != self._stored[0]:
-            self._lags, self._sums, self._stored = [], Backlog(), (None, Backlog())
-            self._submitted, self._asking = {}, {}
-            for start, stop in ranges:
-                yield from self._scan(Table.GROUP, start, stop, self._visit)
-                yield from self._scan(Table.TASK_ORDER, start, stop, self._count_task)
+        """Make a new report. Yields how many rows each step has read."""
+        source = tuple(self._served), self._clock.monotonic_s() // REREAD_S
+        if self.changed.has_commit or source != self._stored[0]:
+            self._stored = None, Backlog()
+            yield from self._read_stored()
             self._stored = source, self._sums
         stored = self._stored[1]
         self._sums = msgspec.structs.replace(
@@ -293,13 +289,31 @@ class LagReporter:
         shown = [(each, self._address_to_show(each)) for each in sorted(self._lags, reverse=True)]
         self._worst = [(each, address) for each, address in shown if address]
 
-    def _scan(self, table: Table, start: bytes, stop: bytes, visit: Callable[[Row], Iterable[int]]) -> Iterator[int]:
-        while start != stop:
-            rows = self._store.scan(table, start, stop, _CHUNK)
-            yield _SEEK_ROWS + len(rows)
-            for row in rows:
-                yield from visit(row)
-            start = rows[-1][0] + b"\0" if len(rows) == _CHUNK else stop
+    def _read_stored(self) -> Iterator[int]:
+        """Sum the rows of the served slots. A mailbox that adds something must put itself on the watchlist again."""
+        self._select()
+        self._lags, self._sums = [], Backlog()
+        self._submitted, self._asking, self._lagging = {}, {}, set()
+        yield from self._watchlist.read(Table.GROUP, self._visit)
+        yield from self._watchlist.read(Table.TASK_ORDER, self._count_task)
+        yield from self._letters.count(self._sums.dead_letters, MAILBOXES_MAX)
+        self._watchlist.add(pack_u64(each.mailbox) for each in self._lags)  # the list can have groups without a lag
+
+    def _select(self) -> None:
+        """Choose the mailboxes of this round."""
+        watchlist, changed = self._watchlist, self.changed
+        watchlist.add_changed(changed)
+        self._unread.watchlist.add_changed(changed)
+        self._letters.on_changes(changed)
+        changed.clear()
+        if (period := self._clock.monotonic_s() // REREAD_S) != self._period:
+            self._period = period
+            watchlist.add_in_turn(REREAD_MAILBOXES)
+        watchlist.begin(self._served)
+        if watchlist.selected is None:
+            self._letters = LetterCounts(self._store, self._definition)
+        else:
+            self._letters.forget(watchlist.selected)
 
     def _count_task(self, row: Row) -> Iterable[int]:
         try:
@@ -307,6 +321,9 @@ class LagReporter:
         except StorageError as failure:
             self._on_damaged(row[0], failure)
             return ()
+        if state in ENDED and state != TaskState.FAILED:
+            return ()
+        self._watchlist.add((row[0][:8],))
         self._sums.tasks += state not in ENDED
         self._sums.questions += state in ASKING
         counts = self._sums.asking if state in ASKING else self._sums.failed if state == TaskState.FAILED else None
@@ -321,7 +338,7 @@ class LagReporter:
 
     def _count_letter(self, mailbox: int, task: bytes) -> Iterator[int]:
         """A failed task and its dead letter are one problem."""
-        yield 3 * _SEEK_ROWS
+        yield 3 * SEEK_ROWS
         key, counts = task_key(mailbox, task, TaskRow.HEAD), self._sums.task_letters
         with suppress(StorageError):  # the next request for the damaged task reports it
             row = self._store.get(Table.TASK, key)
@@ -332,7 +349,7 @@ class LagReporter:
     def _find_stuck(self) -> Iterator[int]:
         """Workers come and go without a commit, so each round asks again. The causes of submitted tasks replace the others."""
         for mailbox, sample in (*self._asking.items(), *self._submitted.items()):
-            yield 4 * _SEEK_ROWS * (1 + len(sample.keys))
+            yield 4 * SEEK_ROWS * (1 + len(sample.keys))
             with suppress(StorageError):  # the next request for the damaged mailbox reports it
                 if (found := examine(self._partitions(), mailbox, sample)) is None:
                     continue
@@ -340,50 +357,55 @@ class LagReporter:
                     self._sums.stuck[mailbox], self._sums.causes[mailbox] = stuck
                 if (holding := found.holding()) is not None:
                     self._sums.holdings[mailbox] = holding
-                    yield 4 * _SEEK_ROWS * len(holding.parents)
+                    yield 4 * SEEK_ROWS * len(holding.parents)
 
     def _count_leased(self) -> Iterator[int]:
         """Count the messages that clients process now, and those of paused tasks. Only the groups in memory know them."""
-        for partition in self._partitions():
-            for mailbox in list(partition.mailboxes.active.values()):
-                is_counted = not (mailbox.backend.is_memory or mailbox.definition.is_hidden)
-                for group in mailbox.groups.values() if is_counted else ():
-                    held = sum(lease.held for leases in group.leases.values() for lease in leases)
-                    self._sums.leased += held + group.claimed
-                    if group.reserved and (paused := group.reserved.paused):
-                        self._sums.paused += paused
-                        self._sums.stuck[mailbox.id], self._sums.causes[mailbox.id] = paused, PAUSED
-                yield 1 + len(mailbox.groups)
+        partitions = self._partitions() if self._lagging else ()
+        by_slot = {slot: each.mailboxes for each in partitions for slot in each.mailboxes.durable.shard or range(SLOTS)}
+        for number in self._lagging:
+            mailboxes = by_slot.get(number >> SEQUENCE_BITS)
+            mailbox = None if mailboxes is None else mailboxes.by_id.get(number)
+            groups = () if mailbox is None else mailbox.groups.values()
+            for group in groups:
+                held = sum(lease.held for leases in group.leases.values() for lease in leases)
+                self._sums.leased += held + group.claimed
+                if group.reserved and (paused := group.reserved.paused):
+                    self._sums.paused += paused
+                    self._sums.stuck[number], self._sums.causes[number] = paused, PAUSED
+            yield 1 + len(groups)
 
     def _visit(self, row: Row) -> Iterator[int]:
         key = row[0]
         try:
             state_row = self._store.get(Table.STATE, key[:8])
-            yield _SEEK_ROWS
-            if state_row is not None and key[8:] != REDRIVE_GROUP:
-                state = unpack_state(key[:8], state_row)
-                if not state.address.startswith(HIDDEN_PREFIX):
-                    yield from self._count(unpack_u64(key[:8]), key[8:].decode(), _group(unseal(*row)), state)
-                    yield from self._count_dead_letters(state.address)
+            yield SEEK_ROWS
+            state = None if state_row is None else unpack_state(key[:8], state_row)
+            if state is None or state.address.startswith(HIDDEN_PREFIX):
+                return
+            if key[8:] != REDRIVE_GROUP:
+                yield from self._count(unpack_u64(key[:8]), key[8:].decode(), _group(unseal(*row)), state)
+                yield from self._find_dead_letter(key[:8], state.address)
+            elif any(state.counts):  # it has no lag, but its leases count
+                self._watch_lagging(unpack_u64(key[:8]))
         except StorageError as failure:
             self._on_damaged(key, failure)
 
-    def _count_dead_letters(self, source: bytes) -> Iterator[int]:
-        """Count the messages in the dead-letter mailbox of the mailbox `source`. Only groups cause dead letters."""
-        yield 3 * _SEEK_ROWS
+    def _watch_lagging(self, mailbox: int) -> None:
+        self._lagging.add(mailbox)
+        self._watchlist.add((pack_u64(mailbox),))
+
+    def _find_dead_letter(self, source: bytes, address: bytes) -> Iterator[int]:
+        """Note the dead-letter mailbox of the mailbox with this STATE key and address. Only groups cause dead letters."""
+        yield SEEK_ROWS
         with suppress(StorageError):  # the next request for the damaged mailbox reports it
-            definition = self._definition(source)
-            dead = (
-                self._definition(definition.dead_letter.encode()) if definition is not None and definition.dead_letter else None
-            )
-            row = self._store.get(Table.STATE, pack_u64(dead.mailbox)) if dead is not None else None
-            if dead is not None and row is not None and len(self._sums.dead_letters) < MAILBOXES_MAX:
-                self._sums.dead_letters[dead.mailbox] = sum(unpack_state(pack_u64(dead.mailbox), row).counts)
+            if (definition := self._definition(address)) is not None and definition.dead_letter:
+                self._letters.add(source, definition.dead_letter.encode())
 
     def _count_found_letters(self) -> Iterator[int]:
         """Count the messages in the dead-letter mailboxes and quarantines that the slower walk has found."""
         for mailbox, is_held in self._unread.letters.items():
-            yield _SEEK_ROWS
+            yield SEEK_ROWS
             with suppress(StorageError):  # as above
                 row = self._store.get(Table.STATE, pack_u64(mailbox)) if mailbox >> SEQUENCE_BITS in self._served else None
                 if row is not None:
@@ -396,7 +418,7 @@ class LagReporter:
         lists = (sums.asking, sums.dead_letters, sums.held, sums.unread, sums.failed, sums.stuck, sums.almost_full)
         listed = {mailbox for counts in lists for mailbox, _ in largest_counts(counts)}
         for mailbox in sorted(listed.union(sums.holdings, (each.mailbox for each in self._lags))):
-            yield 2 * _SEEK_ROWS
+            yield 2 * SEEK_ROWS
             with suppress(StorageError):  # as above
                 if (row := self._store.get(Table.STATE, pack_u64(mailbox))) is None:
                     continue
@@ -421,27 +443,30 @@ class LagReporter:
         """A record of a group cannot be read: the group is not reported. Every key begins with the slot."""
         log.debug("cannot read the lag of a consumer group: %s", failure)
         self._new_damage.append((int.from_bytes(key[:2]), failure))
+        self._watchlist.add((key[:8],))
 
     def _count(self, mailbox: int, name: str, group: GroupRow, state: MailboxState) -> Iterator[int]:
         lag = 0
         oldest: list[bytes] = []  # by tier, the key of the oldest message that is not acknowledged
         acked = self._acked(mailbox, group.group_id)
-        yield _SEEK_ROWS + sum(map(len, acked))
+        yield SEEK_ROWS + sum(map(len, acked))
         purged_id = read_purged(self._store, mailbox)[0] if state.address.startswith(STREAM_PREFIX) else 0
         for tier, floor in enumerate(group.floors):
             start, stop = tier_range(mailbox, tier, max(floor, purged_id), state.last_id)
             first = b""
             while state.counts[tier] and start and lag < GROUP_LAG_COUNT_MAX:
                 keys = self._messages.keys(Table.MESSAGE, start, stop, min(_CHUNK, GROUP_LAG_COUNT_MAX - lag))
-                yield _SEEK_ROWS + len(keys)
+                yield SEEK_ROWS + len(keys)
                 unacked = _outside(keys, acked[tier])
                 lag += len(unacked)
                 first = first or (yield from self._first_due(unacked, group.group_id))
                 start = keys[-1] + b"\0" if keys else b""
             oldest += [first] if first else []
         oldest_ms = min(filter(None, map(self._messages.created_ms, oldest)), default=0)
-        yield _SEEK_ROWS * len(oldest)
+        yield SEEK_ROWS * len(oldest)
         self._sums.add(lag, oldest_ms)
+        if lag:
+            self._watch_lagging(mailbox)
         heapq.heappush(self._lags, _Lag(lag, oldest_ms, mailbox, name, state.address))
         if len(self._lags) > REPORTED_GROUPS_MAX:
             heapq.heappop(self._lags)
@@ -455,7 +480,7 @@ class LagReporter:
             stored = None if row is None else _delivery(unseal(row_key, row))
             if stored is None or stored.attempts or stored.due_ms <= self._clock.wall_ms():
                 return key
-            yield _SEEK_ROWS
+            yield SEEK_ROWS
         return b""
 
     def _address_to_show(self, lag: _Lag) -> str:
@@ -476,16 +501,6 @@ class LagReporter:
             _, _, tier, low = unpack_acked_key(key)
             ranges[tier].append((low, unpack_u64(unseal(key, row))))
         return ranges
-
-
-@lru_cache(maxsize=8)  # each round needs them, and the slots of a broker rarely change
-def _ranges(slots: tuple[int, ...]) -> list[tuple[bytes, bytes]]:
-    """(start, stop) of the rows of all slots. Neighbouring slots share a range, which saves lookups."""
-    ranges: list[tuple[bytes, bytes]] = []
-    for start, stop in map(slot_range, sorted(slots)):
-        first = ranges.pop()[0] if ranges and ranges[-1][1] == start else start
-        ranges.append((first, stop))
-    return ranges
 
 
 def _outside(keys: list[bytes], ranges: list[Range]) -> list[bytes]:

@@ -76,6 +76,7 @@ class Retention:
             backend.crowded_id = self._messages_max - self._spare_messages
             backend.crowded_bytes = self._bytes_max - self._spare_bytes
             backend.watched_bytes = int(self._bytes_max * TRIM_FRACTION)
+            backend.watched_messages = min(int(self._messages_max * TRIM_FRACTION), backend.crowded_id)
 
     # --- For a SEND -----------------------------------------------------------------------------------------------
 

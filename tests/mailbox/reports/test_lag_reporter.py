@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from broker_node.base.callbacks import ignore_result
 from broker_node.mailbox.reports.lag_reporter import REPORTED_GROUPS_MAX, REREAD_S, ROUND_S, LagReporter
 from broker_node.storage.interface import Batch, Table
 from broker_node.storage.layout import mailbox_id, slot_of
@@ -91,6 +92,7 @@ def test_lag_is_the_number_of_unacknowledged_messages(seeds: int) -> None:
         broker = InProcessBroker(store=store)
         traffic = Traffic(broker.client(), seed)
         reporter = LagReporter(store, broker.clock)
+        broker.broker.commit.on_committed = reporter.changed.add
         for _ in range(3):
             traffic.run()
             complete_round(reporter, broker)
@@ -140,21 +142,21 @@ def test_private_address_is_hidden_and_age_is_of_the_oldest() -> None:
 
 
 def test_unchanged_rows_are_read_once_a_minute() -> None:
-    store, commits = CountingStore(), 0
+    store = CountingStore()
     broker = InProcessBroker(store=store)
     client = broker.client()
     client.command("MAILBOX.CREATE", {"name": "box", "public": True})
     client.send("box", b"x")
     client.command("MSG.FETCH.box", {"group_name": "g", "deliver": "earliest", "config": NOW})
     broker.clock.advance(-broker.clock.monotonic_s() % REREAD_S)
-    reporter = LagReporter(store, broker.clock, version=lambda: commits)
+    reporter = LagReporter(store, broker.clock)
     for _ in range(3):
         store.read = 0
         complete_round(reporter, broker)
     assert (store.read, reporter.backlog.lag, reported_lags(reporter)) == (0, 1, {("box", "g"): 1})
-    for lag, more_commits, pause_s in ((2, 1, 0), (3, 0, REREAD_S)):
+    for lag, on_committed, pause_s in ((2, reporter.changed.add, 0), (3, ignore_result, REREAD_S)):
+        broker.broker.commit.on_committed = on_committed
         client.send("box", b"x")
-        commits += more_commits
         broker.clock.advance(pause_s)
         complete_round(reporter, broker)
         assert reporter.backlog.lag == lag
