@@ -99,7 +99,7 @@ class MiniLm:
                 path = self._download.path()
                 if path is None:
                     kind = EmbeddingFailed if self._download.has_failed else NotReady
-                    raise kind("the language model is not downloaded yet")
+                    raise kind("the search model is not downloaded yet")
                 self._tokenizer = WordPiece.load()
                 self._session = open_session(verified(path, hub.SHA256), self.threads)
             return self._session, self._tokenizer

@@ -57,14 +57,14 @@ class Download:
         return path if path.exists() else None
 
     def _run(self) -> None:
-        log.info("downloading the language model from %s (23 MB)", constants.ENDPOINT)
+        log.info("downloading the search model from %s (23 MB)", constants.ENDPOINT)
         try:
             download()
         except Exception as failure:  # noqa: BLE001  the client and its HTTP library have many exception classes
             reason = str(failure.__cause__ or failure).partition("\n")[0] or type(failure).__name__
             if reason != self._reason:  # the broker tries again every ten minutes
                 self._reason = reason
-                log.warning("the language model cannot be downloaded: %s; %s", reason, ADVICE)
+                log.warning("the search model cannot be downloaded: %s; %s", reason, ADVICE)
 
 
 if __name__ == "__main__":
