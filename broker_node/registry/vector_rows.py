@@ -25,17 +25,19 @@ class VectorRows:
         self._floats_max = floats_max
         self._values: npt.NDArray[Any] = np.empty((ROWS_MIN, dimensions), np.float32)
         self._scales: Vectors | None = None
+        self._center: Vectors = np.zeros(dimensions, np.float32)  # the bytes have the difference from it, which is smaller
 
     def append(self, vectors: Vectors) -> None:
         if self._scales is None and self.count + len(vectors) > self._floats_max:
-            self._values, self._scales = _quantized(self._values[: self.count])
+            self._center = (self._values[: self.count].sum(axis=0) + vectors.sum(axis=0)) / np.float32(self.count + len(vectors))
+            self._values, self._scales = _quantized(self._values[: self.count], self._center)
         start, stop = self.count, self.count + len(vectors)
         self._values = grown(self._values, start, stop)
         if self._scales is None:
             self._values[start:stop] = vectors
         else:
             scales = self._scales = grown(self._scales, start, stop)
-            self._values[start:stop], scales[start:stop] = _quantized(vectors)
+            self._values[start:stop], scales[start:stop] = _quantized(vectors, self._center)
         self.count = stop
 
     def keep(self, rows: npt.NDArray[np.int64]) -> None:
@@ -49,6 +51,7 @@ class VectorRows:
         vectors = self._values[rows].astype(np.float32)
         if self._scales is not None:
             vectors *= self._scales[rows, np.newaxis]
+            vectors += self._center
         return vectors
 
     def products(self, queries: Vectors, rows: Selection) -> Vectors:
@@ -65,16 +68,18 @@ class VectorRows:
                 np.dot(block, query, out=products[index, start : start + BLOCK_ROWS])
         if self._scales is not None:
             products *= self._scales[rows]
+            products += (queries @ self._center)[:, np.newaxis]
         return products
 
 
-def _quantized(vectors: Vectors) -> tuple[npt.NDArray[np.int8], Vectors]:
+def _quantized(vectors: Vectors, center: Vectors) -> tuple[npt.NDArray[np.int8], Vectors]:
     values, scales = np.empty(vectors.shape, np.int8), np.empty(len(vectors), np.float32)
     for start in range(0, len(vectors), BLOCK_ROWS):
         block = slice(start, start + BLOCK_ROWS)
-        largest = np.abs(vectors[block]).max(axis=1)
+        differences = vectors[block] - center
+        largest = np.abs(differences).max(axis=1)
         scales[block] = np.where(largest > 0, largest, 1) / _BYTE_MAX
-        values[block] = np.rint(vectors[block] / scales[block, np.newaxis])
+        values[block] = np.rint(differences / scales[block, np.newaxis])
     return values, scales
 
 
