@@ -11,6 +11,7 @@ Clients connect to it through a socket on 127.0.0.1, as they do in production.
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -146,6 +147,7 @@ class MemoryServer:
 
         def move() -> None:
             assert self._timers is not None, "the broker exists since the start"
+            self.server.broker.registry.pauses.gap_ms_max = math.inf  # this time passes without ticks, and is no pause
             self.clock.advance(seconds)
             self._timers.run_due()
 
