@@ -20,11 +20,11 @@ from broker_node.partitions.partition import Partition
 from broker_node.registry.clients import OnMailboxOwner
 from broker_node.storage.commit import Commit
 from mq9.errors import Mq9Error, StorageError
+from mq9.program import EXAMINE_BLOCKS_MAX
 
 if TYPE_CHECKING:
     from broker_node.cluster.view import ClusterView
     from broker_node.dispatch.broker import Broker
-from mq9.program import EXAMINE_BLOCKS_MAX
 
 log = logging.getLogger("mq9.cluster")
 

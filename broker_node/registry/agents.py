@@ -19,7 +19,7 @@ from typing import Final, Generic, TypeVar
 
 from broker_node.base.callbacks import ignore_result
 from broker_node.registry.clients import DISCONNECTED, Presence
-from broker_node.registry.pulses import HELD_MS, NEVER_MS, Lease, Pulse
+from broker_node.registry.pulses import GAP_MS_MIN, HELD_MS, NEVER_MS, Lease, Pulse
 from broker_node.registry.records import ACTIVE, REVOKED, UNKNOWN_KEY, Registration, Report, checksum_of
 from broker_node.registry.requests import DiscoverParams, status_matches
 from broker_node.registry.roster import HEARTBEATS_MISSED_MAX, SILENT_MS, Roster, instance_of
@@ -108,6 +108,13 @@ class Agent:
         if self.pulse is None:
             return self.last_seen_ms
         return max([self.last_seen_ms, *(lease.seen_ms for lease in self.pulse.leases.values())])
+
+    def shown_seen_ms(self, now_ms: int) -> int:
+        """A new leader assumes the heartbeats that its predecessor had in memory, until the agent turns out to be silent."""
+        pulse = self.pulse
+        if pulse is None or not pulse.is_running or now_ms >= self.offline_ms:
+            return self.seen_ms
+        return max(self.seen_ms, pulse.loaded_ms - (1000 * self.heartbeat_s or GAP_MS_MIN))
 
     @property
     def shown_expires_ms(self) -> int:

@@ -80,7 +80,7 @@ def short_item(view: AgentView, now_ms: int) -> dict[str, Any]:
 def _common(view: AgentView, now_ms: int) -> dict[str, Any]:
     """The fields of every item. Times are seconds since 1970, except `last_seen_ms`."""
     agent, registration, shift_ms = view.agent, view.registration, view.shift_ms
-    seen_ms = agent.seen_ms + shift_ms
+    seen_ms = agent.shown_seen_ms(now_ms) + shift_ms
     item = {
         "name": agent.name,
         "mailbox": registration.mailbox,
