@@ -70,6 +70,26 @@ async def test_idle_consumer_waits_in_a_window(tap: Tap, sdk: Driver, client: An
     await until_group(client, box, (0, 0))
 
 
+@pytest.mark.parametrize("options", [{"tags": ["a"]}, {"auto_ack": False}, {}], ids=["tags", "manual", "time-limit"])
+async def test_window_only_while_idle(tap: Tap, sdk: Driver, client: Any, box: str, options: dict[str, Any]) -> None:
+    """K21: a consumer whose messages must not arrive unasked does not poll either. It closes its window at the first one."""
+    behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S)
+    loop = await behind.consume(box, max_wait_s=0.01, **options)
+    for value in ("first", "second"):
+        arriving = asyncio.ensure_future(loop.next())
+        await tap.until(tap.has_window)
+        tap.published.clear()
+        if "tags" in options:
+            await client.send(box, "for others", tags=["b"])
+        await client.send(box, value, tags=["a"], **({} if options else {"attempt_timeout_s": 600}))
+        message = await arriving
+        assert (await message.value(), message.deliveries) == (value, 1)
+        await tap.until(tap.windows)
+        assert tap.windows()[0] == 0
+        assert await message.ack()
+    await tap.until(tap.has_window)
+
+
 async def test_idle_window_follows_a_new_ack_wait(tap: Tap, sdk: Driver, client: Any, box: str) -> None:
     """K21: a worker that takes its lease duration from the mailbox gets a new one before the next message."""
     expected_ms = 600_000 if sdk.language in ("js", "go", "csharp") else 30_000  # the others have a default of their own

@@ -349,16 +349,18 @@ func (c *Consumer) fetch(count int, isFirst bool) (time.Duration, error) {
 	defer c.lock().Unlock()
 	c.take(messages, newLease(c.mailAddress, c.options.GroupName, messages[0].Fence, result.lease, generation, c.onLost))
 	c.unhandled["release"] = append(c.unhandled["release"], c.inflight.clearSurplus()...)
-	if !isRead || !c.mayUseWindow() {
+	if !isRead || !c.takesUnasked() || !c.mayUseWindow() {
 		return 0, nil
 	}
 	return result.lease, nil
 }
 
-// mayUseWindow: the caller holds the lock.
-func (c *Consumer) mayUseWindow() bool {
-	isRefused := c.refusedBy == c.client.connection.generation()
-	return !c.options.ManualAck && len(c.options.Tags) == 0 && !c.inflight.needsFetch(time.Now()) && !isRefused
+func (c *Consumer) mayUseWindow() bool { return c.refusedBy != c.client.connection.generation() }
+
+// takesUnasked reports whether messages may arrive while others are in flight. If not, the consumer has a window only while it
+// is idle. The caller holds the lock.
+func (c *Consumer) takesUnasked() bool {
+	return !c.options.ManualAck && len(c.options.Tags) == 0 && !c.inflight.needsFetch(time.Now())
 }
 
 // stopIfEmpty ends the consumer, unless messages wait although a FETCH has got none, for example because of a rate limit.

@@ -96,7 +96,7 @@ func (f *inflightMessages) outside(w *window) int {
 	return count
 }
 
-// needsFetch reports whether messages must not wait, or have recently arrived in a burst. Then the consumer has no window.
+// needsFetch reports whether messages must not wait, or have recently arrived in a burst. Then a busy consumer has no window.
 func (f *inflightMessages) needsFetch(now time.Time) bool {
 	return f.isUnbuffered || f.parents > 0 || now.Before(f.batchesUntil)
 }

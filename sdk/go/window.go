@@ -24,6 +24,8 @@ const (
 //	many messages arrive together          it closes too
 //	the workers have become slow           it shrinks: other members of the group can have the messages
 //
+// A consumer whose messages must not arrive unasked has a window only while it is idle.
+//
 // A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
 type window struct {
 	consumer *Consumer
@@ -83,7 +85,8 @@ func (w *window) fit() bool {
 func (w *window) wantedSize() int {
 	inflight := w.consumer.inflight
 	soon := inflight.window()
-	if w.ended.happened() || w.isBlocked || inflight.needsFetch(time.Now()) || (w.isFull && w.size == w.sizeMax && soon > w.size) {
+	isWanted := w.isIdle.Load() || w.consumer.takesUnasked()
+	if w.ended.happened() || w.isBlocked || !isWanted || (w.isFull && w.size == w.sizeMax && soon > w.size) {
 		return 0
 	}
 	room := min(soon, w.sizeMax)

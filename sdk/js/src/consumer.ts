@@ -298,7 +298,8 @@ export class Consumer implements AsyncIterable<Message> {
       await this.#returnUnhandled(NEXT_ATTEMPT_DELAY_MS);
     }
     if (!messages.length) return this.#inflight.isEmpty ? leaseMs : undefined;
-    return messages.length < count || count <= this.#inflight.workers ? leaseMs : undefined;
+    const isRead = messages.length < count || count <= this.#inflight.workers;
+    return isRead && this.#takesUnasked ? leaseMs : undefined;
   }
 
   /** Whether messages wait although a FETCH has got none, for example because of a rate limit. */
@@ -314,10 +315,12 @@ export class Consumer implements AsyncIterable<Message> {
   }
 
   get #mayUseWindow(): boolean {
-    if (this.#options.untilEmpty) return false;
-    return (
-      this.autoAck && !this.#options.tags && !this.#inflight.needsFetch(nowS()) && this.#refusedBy !== this.client.generation
-    );
+    return !this.#options.untilEmpty && this.#refusedBy !== this.client.generation;
+  }
+
+  /** Whether messages may arrive while others are in flight. If not, the consumer has a window only while it is idle. */
+  get #takesUnasked(): boolean {
+    return this.autoAck && !this.#options.tags && !this.#inflight.needsFetch(nowS());
   }
 
   /**
@@ -338,6 +341,7 @@ export class Consumer implements AsyncIterable<Message> {
       client.names.known(this.mailAddress),
       { ...this.#options, ...options, hasMailboxLease: this.#options.ackWaitMs === undefined },
       this.#inflight,
+      () => isIdle || this.#takesUnasked,
       (messages, outcome) => {
         this.#take(messages, leaseMs, window, outcome);
         if (isIdle) window.wake();

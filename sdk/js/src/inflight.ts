@@ -78,7 +78,7 @@ export class InflightMessages {
     return msgIds.filter((msgId) => this.#leases.get(msgId)?.window !== window).length;
   }
 
-  /** Whether messages must not wait, or have recently arrived in a burst. Then the consumer has no window. */
+  /** Whether messages must not wait, or have recently arrived in a burst. Then a busy consumer has no window. */
   needsFetch(nowS: number): boolean {
     return this.#isUnbuffered || this.parents > 0 || nowS < this.#batchesUntilS;
   }

@@ -10,6 +10,8 @@
  *     many messages arrive together          it closes too
  *     the workers have become slow           it shrinks: other members of the group can have the messages
  *
+ * A consumer whose messages must not arrive unasked has a window only while it is idle.
+ *
  * A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
  */
 
@@ -18,7 +20,6 @@ import type { OpenRequest } from "./connection.js";
 import { isError, Mq9Error } from "./errors.js";
 import type { Reply } from "./frames.js";
 import type { InflightMessages } from "./inflight.js";
-import { nowS } from "./leases.js";
 import type { Message } from "./message.js";
 import { Event, ResponseLost } from "./retry.js";
 import { fetchBody, jsonMessages, streamedMessage } from "./wire.js";
@@ -56,6 +57,7 @@ export class Window {
     private readonly mailAddress: string,
     private readonly options: FetchOptions & { hasMailboxLease: boolean },
     private readonly inflight: InflightMessages,
+    private readonly isWanted: () => boolean,
     private readonly take: Take,
   ) {
     this.#sizeMax = Math.min(inflight.workers + BEYOND_WORKERS, FETCH_MESSAGES_MAX);
@@ -75,7 +77,7 @@ export class Window {
   #wantedSize(): number {
     const { window: soon, workers } = this.inflight;
     const size = this.#size;
-    if (this.#ended.isSet || this.#isBlocked || this.inflight.needsFetch(nowS())) return 0;
+    if (this.#ended.isSet || this.#isBlocked || !this.isWanted()) return 0;
     if (this.#isFull && size === this.#sizeMax && soon > size) return 0;
     const room = Math.min(soon, this.#sizeMax);
     if (!size || 2 * soon < size) return room - this.inflight.outside(this);

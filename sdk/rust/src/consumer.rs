@@ -29,7 +29,6 @@ use crate::pattern::{Pattern, Turns, is_pattern};
 use crate::retry::{Backoff, Event, either};
 use crate::sealing::new_id;
 use crate::sealing::refusal;
-use crate::time_limits::must_not_wait;
 use crate::window::{End, is_readable};
 use crate::workers::{Workers, current};
 
@@ -257,7 +256,7 @@ impl Consumer {
         }
         let (mut is_first, mut has_failed, mut pauses) = (true, false, Backoff::new());
         let connection = &self.client.core.connection;
-        let mut may_open = self.auto_ack && self.options.tags.is_none() && !self.ends_when_empty(); // a window
+        let mut may_open = !self.ends_when_empty(); // a window
         let mut refused_by = 0; // the connection whose broker knows no windows
         let mut is_read = false; // the last FETCH has probably got the last messages, or the consumer is idle
         while !self.is_stopping.happened() {
@@ -302,12 +301,14 @@ impl Consumer {
                         return self.stop_fetching();
                     }
                     (is_first, has_failed, pauses) = (false, false, Backoff::new());
-                    is_read = match messages.len() {
-                        0 => self.state().inflight.count() == 0,
-                        found => found < count || count <= self.state().inflight.workers,
-                    };
-                    may_open = may_open && messages.iter().all(|message| is_readable(message) && !must_not_wait(message));
+                    may_open = may_open && messages.iter().all(is_readable);
+                    let found = messages.len();
                     self.take(messages, None).await;
+                    let inflight = &self.state().inflight;
+                    is_read = match found {
+                        0 => inflight.count() == 0,
+                        _ => (found < count || count <= inflight.workers) && self.takes_unasked(inflight),
+                    };
                 }
                 Some(Err(failure)) if failure.is_retryable() => {
                     warn!("cannot fetch from {}: {failure}; retrying", public_address(self.mail_address()));
@@ -317,6 +318,11 @@ impl Consumer {
                 Some(Err(failure)) => return self.on_failure(failure),
             }
         }
+    }
+
+    /// Whether messages may arrive while others are in flight.
+    pub fn takes_unasked(&self, inflight: &InflightMessages) -> bool {
+        self.auto_ack && self.options.tags.is_none() && !inflight.is_unbuffered
     }
 
     /// After an empty FETCH, messages can still wait: for their next attempt, their key, or the rate limit.

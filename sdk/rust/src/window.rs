@@ -10,6 +10,8 @@
 //! | it is full, and cannot grow | closes, and the consumer fetches batches |
 //! | the workers have become slow | shrinks: other members of the group can have the messages |
 //!
+//! A consumer whose messages must not arrive unasked has a window only while it is idle.
+//!
 //! A broker of an earlier release replies to each request once, as to an ordinary FETCH, or with an error.
 //!
 //! All of this runs on the thread of the connection. So a program that blocks its runtime loses its window, and the group gets
@@ -55,6 +57,7 @@ struct Window {
     unanswered: usize,      // requests; one reply ends all of them, unless the broker knows no windows
     earlier: Vec<i64>,      // the messages in flight that have not arrived in this window
     lease: (String, usize), // the latest fencing token, and how many messages have arrived with it
+    is_idle: bool,          // no message has been in flight since it opened
     end: End,
 }
 
@@ -64,12 +67,13 @@ impl Consumer {
         let Ok(subject) = self.client.target("MSG.FETCH", self.mail_address(), &[]) else { return End::Closed };
         let request = self.client.core.connection.open_request(subject);
         self.has_returned.clear();
-        let earlier = self.state().inflight.leases.keys().copied().collect();
+        let earlier: Vec<i64> = self.state().inflight.leases.keys().copied().collect();
         let mut window = Window {
             consumer: self.clone(),
             request,
             size: 0,
             unanswered: 0,
+            is_idle: earlier.is_empty(),
             earlier,
             lease: Default::default(),
             end: End::Closed,
@@ -110,11 +114,8 @@ impl Window {
             }
             // The broker may not know of a returned message. That would keep its place until the end of its lease.
             let must_close = consumer.is_stopping.happened() || consumer.has_returned.happened();
-            if must_close || inflight.is_unbuffered || inflight.is_stalled(Instant::now()) {
-                0
-            } else {
-                self.next_size(inflight)
-            }
+            let is_wanted = self.is_idle || consumer.takes_unasked(inflight);
+            if must_close || !is_wanted || inflight.is_stalled(Instant::now()) { 0 } else { self.next_size(inflight) }
         };
         if size != self.size {
             self.send(size).await;
@@ -174,6 +175,7 @@ impl Window {
         if let Some(message) = WireMessage::streamed(&reply) {
             self.lease.1 = if message.fence == self.lease.0 { self.lease.1 + 1 } else { 1 };
             self.lease.0.clone_from(&message.fence);
+            self.is_idle = false;
             return self.take(vec![message], reply.reply).await;
         }
         if reply.status.is_some() {

@@ -61,6 +61,9 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
 
     internal bool IsStopping => _isStopping.IsSet;
 
+    /// <summary>Whether messages may arrive while others are in flight.</summary>
+    internal bool TakesUnasked => Options is { AutoAck: true, Tags: null } && !_inflight.IsUnbuffered;
+
     private Lock Gate => Client.Keeper.Gate;
 
     /// <summary>The messages, for one <c>await foreach</c>. An error that a retry cannot fix ends the loop.</summary>
@@ -343,8 +346,8 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     {
         lock (Gate)
         {
-            if (Take(messages, window.Lease, window, outcome) || _inflight.IsUnbuffered
-                || (outcome.Length > 0 && window.OnTaken(messages[0])))
+            if (Take(messages, window.Lease, window, outcome) || (outcome.Length > 0 && window.OnTaken(messages[0]))
+                || _inflight.IsUnbuffered)
             {
                 _hasRoom.Set();
             }
@@ -473,7 +476,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 var found = fetched.Messages.Count;
                 var isRead = found > 0 && (found < count || count <= _inflight.Workers);
                 var isIdle = found == 0 && IsIdle();
-                windowLease = isRead ? fetched.Lease ?? Lease.DefaultLength : isIdle ? fetched.Lease : null;
+                windowLease = isRead && TakesUnasked ? fetched.Lease ?? Lease.DefaultLength : isIdle ? fetched.Lease : null;
                 options = options with { ForceDeliver = false, Hold = true };
                 pauses.Reset();
                 if (wasIdle && found == 0 && await IsEmptyAsync().ConfigureAwait(false))
@@ -534,8 +537,8 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     {
         lock (Gate)
         {
-            var isPossible = Options is { AutoAck: true, Tags: null, UntilEmpty: false } && _inflight.Workers <= FetchMessagesMax;
-            _window = isPossible && !_inflight.IsUnbuffered && !_isStopping.IsSet ? new(this, _inflight, lease) : null;
+            var isPossible = !Options.UntilEmpty && _inflight.Workers <= FetchMessagesMax;
+            _window = isPossible && !_isStopping.IsSet ? new(this, _inflight, lease) : null;
             return _window is not null;
         }
     }
@@ -551,7 +554,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
                 _hasRoom.Clear();
                 GiveUp(Outcome.Release, _inflight.StopWaiting(Clock.Now));
                 _inflight.OnFetchSent(); // no reply to an earlier FETCH is on its way
-                if (_inflight.IsUnbuffered || _unhandled.Count > 0) // an open window would get returned messages again
+                if (_unhandled.Count > 0) // an open window would get returned messages again
                 {
                     window.End();
                 }

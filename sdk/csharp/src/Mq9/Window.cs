@@ -10,6 +10,7 @@ namespace Mq9;
 /// consumer opens a window after a FETCH that has found all messages. It grows while it is full and the workers are fast, and
 /// shrinks when they become slow. If it is full and cannot grow, it ends, and the consumer fetches batches. A broker of an
 /// earlier release replies once, as to an ordinary FETCH, or with an error.</para>
+/// <para>A consumer whose messages must not arrive unasked has a window only while it is idle.</para>
 /// <para>Each object opens once. Only the task that fetches sends its requests. The lock of the keeper protects its size.</para>
 /// </remarks>
 /// <param name="consumer">Gets the messages.</param>
@@ -69,7 +70,8 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         var mustShrink = total > Math.Max(_workers, 2 * soon);
         var isResized = _size == 0 || mustGrow || mustShrink;
         var needsBatches = _isFull && total >= sizeMax && soon > sizeMax;
-        if (needsBatches || (isResized && wanted <= others) || (!_isIdle && Clock.Now > _end))
+        var isWanted = _isIdle || (consumer.TakesUnasked && Clock.Now <= _end);
+        if (needsBatches || (isResized && wanted <= others) || !isWanted)
         {
             _isOver = true;
         }
@@ -185,6 +187,7 @@ internal sealed class Window(Consumer consumer, InflightMessages inflight, TimeS
         {
             ["group_name"] = consumer.Options.GroupName,
             ["deliver"] = "earliest",
+            ["tags"] = Wire.List(consumer.Options.Tags),
             ["encoding"] = "base64",
             ["config"] = config.WithoutNulls(),
         };

@@ -333,7 +333,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
                 } else if (count > 0 && !isStopping.isSet()) {
                     boolean wasIdle = isUntilEmpty && keeper.locked(inflight::isIdle);
                     int found = fetch(count, isFirst);
-                    isRead = found == 0 ? keeper.locked(inflight::isIdle) : found < count || count <= inflight.workers;
+                    boolean hasAll = found < count || count <= inflight.workers;
+                    isRead = keeper.locked(() -> found == 0 ? inflight.isIdle() : hasAll && takesUnasked());
                     isFirst = false;
                     pauses.reset();
                     if (wasIdle && found == 0 && isEmpty()) {
@@ -354,7 +355,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** A FETCH also finds nothing while a limit of the mailbox holds messages back. */
     private boolean isEmpty() {
         try {
-            return options.fields.containsKey("tags")
+            return !tags().isEmpty()
                     || client.mailboxInfo(mailAddress).groups().stream()
                             .noneMatch(group -> group.name().equals(groupName) && group.lag() > group.unacked());
         } catch (Mq9Exception.Forbidden unknown) {
@@ -401,16 +402,23 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         }
     }
 
+    List<String> tags() {
+        return options.get("tags", List.of());
+    }
+
+    /** Whether messages may arrive while others are in flight. The caller holds the lock. */
+    boolean takesUnasked() {
+        return isAutoAck && tags().isEmpty() && !inflight.isUnbuffered;
+    }
+
     /** Returns false if this consumer needs ordinary FETCHes. */
     private boolean openWindow() {
-        boolean isPossible = isAutoAck
-                && !options.fields.containsKey("tags")
-                && !isUntilEmpty
+        boolean isPossible = !isUntilEmpty
                 && inflight.workers <= FETCH_MESSAGES_MAX
                 && refusedBy != client.connection.generation.get();
         Duration lifetime = Duration.ofMillis(Math.max(WAIT.toMillis(), options.get("max_wait_ms", 0L)));
         return keeper.locked(() -> {
-            if (isPossible && !inflight.isUnbuffered && !isStopping.isSet()) {
+            if (isPossible && !isStopping.isSet()) {
                 window = new Window(this, inflight.workers, lifetime);
             }
             return window != null;
@@ -423,7 +431,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
             hasRoom.clear();
             giveUpWaiting();
             inflight.onFetchSent(); // no reply to an earlier FETCH is on its way
-            if (inflight.isUnbuffered || !unhandled.isEmpty()) {
+            if (!unhandled.isEmpty()) {
                 window.isOver = true;
             }
             return window.fit();
@@ -476,8 +484,8 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     /** Messages of a window have arrived. Only those of a broker without windows have no subject for their outcome. */
     void onPushed(Window source, List<Message> messages, String outcome) {
         boolean isChanged = keeper.locked(() -> take(messages, source.generation, source, outcome)
-                || inflight.isUnbuffered
-                || (!outcome.isEmpty() && source.onTaken(messages.get(0))));
+                || (!outcome.isEmpty() && source.onTaken(messages.get(0)))
+                || inflight.isUnbuffered);
         wakeWorkers(messages.size());
         if (isChanged) {
             hasRoom.set();

@@ -13,6 +13,8 @@ import java.util.Map;
  * shrinks when they become slow. If it is full and cannot grow, it ends, and the consumer fetches batches. A broker of an
  * earlier release replies once, as to an ordinary FETCH, or with an error.
  *
+ * <p>A consumer whose messages must not arrive unasked has a window only while it is idle.
+ *
  * <p>Each object opens once. Only the thread that fetches sends its requests. The lock of the keeper protects its size.
  */
 final class Window implements Connection.Listener {
@@ -65,7 +67,8 @@ final class Window implements Connection.Listener {
         boolean isResized = size == 0 || mustGrow || mustShrink;
         boolean needsBatches = isFull && total >= sizeMax && soon > sizeMax;
         boolean isOld = !isIdle && System.nanoTime() - endNs > 0;
-        if (needsBatches || (isResized && wanted <= others) || isOld) {
+        boolean isWanted = isIdle || consumer.takesUnasked();
+        if (needsBatches || (isResized && wanted <= others) || isOld || !isWanted) {
             isOver = true;
         }
         isFull = false;
@@ -142,8 +145,12 @@ final class Window implements Connection.Listener {
                 "hold",
                 true));
         config.putAll(consumer.identity());
-        return Wire.body(Map.of(
+        Map<String, Object> body = new HashMap<>(Map.of(
                 "group_name", consumer.groupName, "deliver", "earliest", "encoding", "base64", "config", config));
+        if (!consumer.tags().isEmpty()) {
+            body.put("tags", consumer.tags());
+        }
+        return Wire.body(body);
     }
 
     @Override
