@@ -22,12 +22,19 @@ class Tap(Proxy):
         self.changed = asyncio.Event()
         self.is_passing = asyncio.Event()
         self.is_passing.set()
+        # Of the latest connection. With these, a test adds frames for the broker, or for the client.
+        self.from_client: asyncio.StreamReader
+        self.to_client: asyncio.StreamWriter
 
     async def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.from_client, self.to_client = reader, writer
         await super()._accepted(cast("asyncio.StreamReader", _TappedReader(self, reader)), writer)
 
+    def requests(self, command: str) -> list[Publish]:
+        return [each for each in self.published if f".MSG.{command}.".encode() in each.subject]
+
     def bodies(self, command: str) -> list[Any]:
-        return [json.loads(each.payload or b"{}") for each in self.published if f".MSG.{command}.".encode() in each.subject]
+        return [json.loads(each.payload or b"{}") for each in self.requests(command)]
 
     def windows(self) -> list[int | None]:
         """The size of the window in each FETCH; None for an ordinary one."""
@@ -35,6 +42,11 @@ class Tap(Proxy):
 
     def has_window(self) -> bool:
         return any(self.windows()[-1:])
+
+    def open_windows(self) -> list[int]:
+        """The sizes of the windows that no request has closed."""
+        latest = {request.reply: size for request, size in zip(self.requests("FETCH"), self.windows(), strict=True)}
+        return [size for size in latest.values() if size]
 
     def acknowledged(self) -> set[int]:
         """The messages in ordinary ACKs, whose replies say that they are durable."""

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from mq9.nats.encoder import error
+from mq9.nats.replies import publish
 from sdk.conformance.broker import NO_MESSAGES, scripted_broker
 from sdk.conformance.driver import DEADLINE_S, Driver
 from sdk.conformance.tap import Tap
@@ -88,6 +90,28 @@ async def test_window_only_while_idle(tap: Tap, sdk: Driver, client: Any, box: s
         assert tap.windows()[0] == 0
         assert await message.ack()
     await tap.until(tap.has_window)
+
+
+@pytest.mark.parametrize("end", ["status", "error", "inbox"])
+async def test_end_that_the_client_has_not_requested(tap: Tap, sdk: Driver, client: Any, box: str, end: str) -> None:
+    """K22: the consumer fetches, and opens a window again. No earlier one stays open, which would take messages away."""
+    if (sdk.language, end) == ("python", "inbox"):
+        pytest.skip("the client keeps its window")
+    behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S)
+    worker = await behind.work(box, max_wait_s=0.01)
+    await tap.until(tap.has_window)
+    window = tap.requests("FETCH")[-1]
+    if end == "status":
+        tap.from_client.feed_data(publish(window.subject, window.reply, b"", b'{"config": {"window": 0}}'))
+    elif end == "error":  # as for a request that a later one has replaced, so the window is still open
+        tap.from_client.feed_data(publish(b"$mq9.AI.MAILBOX.INFO.missing", window.reply, b"", b""))
+    else:
+        inbox = window.reply.decode().rpartition(".")[0]
+        tap.to_client.write(error(f'Permissions Violation for Subscription to "{inbox}.*"'))
+    await tap.until(lambda: tap.windows().count(None) > 1 and tap.has_window())
+    assert tap.open_windows() == [1]
+    await client.send(box, "first")
+    assert (await worker.event("run")).message.deliveries == 1
 
 
 async def test_idle_window_follows_a_new_ack_wait(tap: Tap, sdk: Driver, client: Any, box: str) -> None:

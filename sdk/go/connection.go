@@ -330,12 +330,18 @@ func (c *connection) onError(err error) {
 		return
 	}
 	text := strings.ToLower(err.Error())
+	isForInbox := strings.Contains(text, strings.ToLower(c.inbox))
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, request := range c.pending {
-		if strings.Contains(text, `"`+strings.ToLower(request.subject)+`"`) || strings.Contains(text, strings.ToLower(c.inbox)) {
+		if isForInbox || strings.Contains(text, `"`+strings.ToLower(request.subject)+`"`) {
 			reason := "not allowed: permissions violation for " + request.subject
 			request.fail(&Error{Kind: ErrForbidden, Code: "FORBIDDEN", Text: reason, Cause: err})
+		}
+	}
+	if isForInbox {
+		for _, request := range c.opened {
+			go request.onLost(err) // without the lock
 		}
 	}
 }

@@ -395,7 +395,7 @@ func (c *Consumer) useWindow(length time.Duration) {
 		}
 	}
 	err := w.close() // the next FETCH gets the same error, unless it concerns only the window
-	if failure := (*Error)(nil); errors.As(err, &failure) && failure.Code == "INVALID_REQUEST" {
+	if w.isRefused.Load() {
 		c.refusedBy = w.request.generation
 	}
 	c.lock().Lock()

@@ -28,14 +28,15 @@ const (
 //
 // A broker of an earlier release replies to the request once, as to an ordinary FETCH, or with an error.
 type window struct {
-	consumer *Consumer
-	address  string
-	options  FetchOptions
-	request  *openRequest
-	sizeMax  int
-	changed  *event
-	ended    *event
-	isIdle   atomic.Bool // no message has been in flight since it opened
+	consumer  *Consumer
+	address   string
+	options   FetchOptions
+	request   *openRequest
+	sizeMax   int
+	changed   *event
+	ended     *event
+	isIdle    atomic.Bool // no message has been in flight since it opened
+	isRefused atomic.Bool // the broker knows no windows
 
 	// The lock of the keeper protects these fields.
 	size      int
@@ -139,7 +140,8 @@ func (w *window) onDropped() {
 
 // close ends the window, and waits for the messages that are on their way. It returns why the window has ended by itself.
 func (w *window) close() error {
-	if w.size > 0 && !w.ended.happened() { // only this goroutine changes the size
+	// Also after the last reply, because a request that was on its way may have opened the window again.
+	if w.size > 0 && !w.isRefused.Load() { // only this goroutine changes the size
 		w.send(0)
 		w.ended.waitFor(windowCloseTimeout)
 	}
@@ -152,6 +154,9 @@ func (w *window) close() error {
 
 // end: the last reply has arrived, or the connection is lost.
 func (w *window) end(err error) {
+	if failure := (*Error)(nil); errors.As(err, &failure) && failure.Code == "INVALID_REQUEST" {
+		w.isRefused.Store(true)
+	}
 	w.consumer.lock().Lock()
 	w.failure = errors.Join(w.failure, err)
 	w.consumer.lock().Unlock()

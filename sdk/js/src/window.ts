@@ -117,7 +117,8 @@ export class Window {
 
   /** Get no more messages. All that were on their way have arrived when this method returns. */
   async close(): Promise<void> {
-    if (this.#size && !this.#ended.isSet) {
+    // Also after the last reply, because a request that was on its way may have opened the window again.
+    if (this.#size && !this.isRefused) {
       this.#resize(0);
       await this.#ended.wait(CLOSE_TIMEOUT_MS);
     }

@@ -302,7 +302,7 @@ impl OpenRequest {
         self.shared.send(request).await;
     }
 
-    /// Wait for the next replies. `None` stands where a connection was lost.
+    /// Wait for the next replies. `None` stands where a connection or its inbox was lost.
     pub async fn replies(&mut self) -> Vec<Option<async_nats::Message>> {
         let mut replies = Vec::new();
         self.receiver.recv_many(&mut replies, usize::MAX).await;
@@ -415,6 +415,10 @@ impl Shared {
         self.unsent.lock().unwrap().get_or_insert_default();
         self.status.send_modify(|status| status.0 = Status::Disconnected);
         self.fail(Error::response_lost, |_| true);
+        self.lose_open_requests();
+    }
+
+    fn lose_open_requests(&self) {
         self.open.lock().unwrap().values().for_each(|replies| drop(replies.send(None)));
     }
 
@@ -435,6 +439,9 @@ impl Shared {
             let failure = || Error::new("FORBIDDEN", format!("not allowed: {reason}"));
             let is_inbox = reason.contains(&self.inbox.to_lowercase());
             self.fail(failure, |pending| is_inbox || reason.contains(&format!("\"{}\"", pending.subject.to_lowercase())));
+            if is_inbox {
+                self.lose_open_requests();
+            }
         }
     }
 

@@ -13,7 +13,7 @@ internal interface IListener
 {
     void OnReply(Frame reply);
 
-    /// <summary>The link has broken.</summary>
+    /// <summary>The link has broken, or has lost its inbox.</summary>
     void OnLost();
 }
 
@@ -146,6 +146,10 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         {
             request.TrySetException(Errors.Forbidden($"permissions violation for {Log.HideTokens(request.Subject)}"));
         }
+        if (text.Contains(_inbox))
+        {
+            LoseListeners();
+        }
     }
 
     /// <summary>Each request gets its own exception, because an exception contains the stack of one caller.</summary>
@@ -157,10 +161,7 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         {
             request.TrySetException(failure());
         }
-        foreach (var listener in _listeners.Values)
-        {
-            listener.OnLost();
-        }
+        LoseListeners();
     }
 
     /// <summary>The subjects of the requests that can wait, with their address.</summary>
@@ -174,6 +175,14 @@ internal sealed partial class Exchange(string inboxPrefix, Servers servers, Func
         {
             var payload = Encoding.UTF8.GetBytes(request.ReplySubject);
             request.Link?.Write(Frames.Publish($"$mq9.AI.WAIT.END.{found.Groups["to"].Value}", "", [], payload));
+        }
+    }
+
+    private void LoseListeners()
+    {
+        foreach (var listener in _listeners.Values)
+        {
+            listener.OnLost();
         }
     }
 

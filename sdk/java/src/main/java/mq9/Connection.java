@@ -72,7 +72,7 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
 
         void onReply(byte[] data);
 
-        /** The connection has broken. */
+        /** The connection has broken, or has lost its inbox. */
         void onLost();
     }
 
@@ -265,6 +265,9 @@ sealed class Connection implements Link.Events permits SimulatedBroker {
             if (isForInbox || text.contains('"' + request.subject.toLowerCase(Locale.ROOT) + '"')) {
                 request.reply.completeExceptionally(forbidden("permissions violation for " + request.subject, null));
             }
+        }
+        if (isForInbox) {
+            listeners.values().forEach(Listener::onLost);
         }
     }
 
