@@ -126,7 +126,7 @@ async def test_idle_window_follows_a_new_ack_wait(tap: Tap, sdk: Driver, client:
     assert (await worker.event("run")).message.deliveries == 1
 
 
-async def test_headers_in_a_window(client: Any, box: str, worker: Any) -> None:
+async def test_headers_in_a_window(tap: Tap, client: Any, box: str, worker: Any) -> None:
     """K14, M1: a message has the same fields as in the reply to a FETCH."""
     await client.send(box, b"\xff", headers={"X-City": "Zürich: 1"}, key="größe", tags=["été", "b"], priority="urgent", ttl_s=600)
     pushed = (await worker.event("run")).message
@@ -135,7 +135,7 @@ async def test_headers_in_a_window(client: Any, box: str, worker: Any) -> None:
         assert pushed.fields[name] == fetched.fields[name]
 
 
-async def test_dropped_message_leaves_the_window(client: Any, box: str, worker: Any) -> None:
+async def test_dropped_message_leaves_the_window(tap: Tap, client: Any, box: str, worker: Any) -> None:
     """K14: the message of a canceled task does not keep the next one away until its lease ends."""
     task = await client.submit(box, "canceled")
     run = await worker.event("run")
