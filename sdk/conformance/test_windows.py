@@ -95,8 +95,6 @@ async def test_window_only_while_idle(tap: Tap, sdk: Driver, client: Any, box: s
 @pytest.mark.parametrize("end", ["status", "error", "inbox"])
 async def test_end_that_the_client_has_not_requested(tap: Tap, sdk: Driver, client: Any, box: str, end: str) -> None:
     """K22: the consumer fetches, and opens a window again. No earlier one stays open, which would take messages away."""
-    if (sdk.language, end) == ("python", "inbox"):
-        pytest.skip("the client keeps its window")
     behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S)
     worker = await behind.work(box, max_wait_s=0.01)
     await tap.until(tap.has_window)

@@ -223,6 +223,9 @@ class Exchange:
         self._set_timer(math.inf)
         for request in self._requests.values():
             request.fail(failure)
+        self._end_open_requests(failure)
+
+    def _end_open_requests(self, failure: Mq9Error) -> None:
         ended, self._open_requests = self._open_requests, {}
         for on_reply in ended.values():
             on_reply(failure)
@@ -257,10 +260,12 @@ class Exchange:
         """The server has sent -ERR. If it also closes the link, all requests are repeated."""
         if not text.lower().startswith("permissions violation"):
             return
+        is_for_inbox = self._inbox.decode() in text  # then no reply can arrive
         for request in self._requests.values():
-            # If the server rejects the inbox, no reply can arrive.
-            if f'"{request.subject}"' in text or self._inbox.decode() in text:
+            if is_for_inbox or f'"{request.subject}"' in text:
                 request.fail(error("FORBIDDEN", reason=f"permissions violation for {request.subject}"))
+        if is_for_inbox:
+            self._end_open_requests(error("FORBIDDEN", reason="permissions violation for the inbox"))
 
 
 def _outcome(future: asyncio.Future[Delivery], timeout_s: float) -> Delivery | Mq9Error:
