@@ -10,8 +10,9 @@ from uuid import uuid4
 
 import pytest
 
+from mq9.limits import GROUP_NAME_BYTES_MAX
 from sdk.conformance.broker import NO_MESSAGES, ScriptedBroker, scripted_broker
-from sdk.conformance.driver import DEADLINE_S, Driver
+from sdk.conformance.driver import DEADLINE_S, Driver, DriverError
 from sdk.conformance.tap import Tap
 from tests.client.proxy import Proxy
 from tests.meta.cluster import until
@@ -70,6 +71,43 @@ async def test_only_a_lost_agent_registers_again(tap: Tap, sdk: Driver, client: 
     assert (await reports()).keys() == {kept, lost}
     assert [body["name"] for body in published(tap, "REGISTER")] == [lost]
     assert stopped not in [body["name"] for body in published(tap, "REPORT")]
+
+
+async def test_agent_whose_last_worker_has_failed_is_unavailable(proxy: Proxy, sdk: Driver, client: Any) -> None:
+    """A20: the status holds until another worker starts. The fields that the program has reported stay."""
+    name = f"clerk{uuid4().hex}"
+
+    async def registry_shows(status: str, load: int) -> None:
+        async def has_arrived() -> bool:
+            found = await client.command("AGENT.DISCOVER", fields={"name": name, "status": "any"})
+            return [(each["status"], (each.get("report") or {}).get("load")) for each in found["agents"]] == [(status, load)]
+
+        await until(f"the status {status} with the load {load}", has_arrived, DEADLINE_S)
+
+    behind = await sdk.connect(proxy.url, **PATIENT)
+    agent = await behind.agent(name, "Files letters")
+    last = await agent.work()
+    with pytest.raises(DriverError, match="INVALID_REQUEST"):
+        await (await agent.work(group_name="g" * (GROUP_NAME_BYTES_MAX + 1))).wait()
+    await agent.report(status="busy", load=1)
+    await registry_shows("busy", load=1)  # another worker runs
+
+    await behind.agent_unregister(name=name)  # the broker would create the mailbox of a registered agent again
+    await behind.mailbox_remove(agent.address)
+    with pytest.raises(DriverError, match="MAILBOX_NOT_FOUND"):
+        await last.wait()
+    proxy.cut()
+    await registry_shows("unavailable", load=1)
+    await agent.report(load=2)
+    await registry_shows("unavailable", load=2)
+
+    worker = await agent.work()
+    proxy.cut()
+    await registry_shows("busy", load=2)
+
+    await worker.stop()
+    await agent.report(load=3)
+    await registry_shows("busy", load=3)  # the program itself has ended the worker
 
 
 @pytest.fixture

@@ -44,10 +44,11 @@ type Agent struct {
 	lastReport map[string]any
 	closing    *event
 
-	leaseID     string // of the lease to which the broker has attached it; empty with an older broker
-	reportsSent atomic.Int64
-	isReportDue atomic.Bool // the broker may lack its latest report
-	isReporting atomic.Bool // a heartbeat has started a REPORT
+	leaseID       string // of the lease to which the broker has attached it; empty with an older broker
+	reportsSent   atomic.Int64
+	isReportDue   atomic.Bool // the broker may lack its latest report
+	isReporting   atomic.Bool // a heartbeat has started a REPORT
+	isUnavailable atomic.Bool // its latest report says that its last worker has failed
 
 	registering sync.Mutex // no REGISTER may follow the UNREGISTER
 	isTracked   bool       // an older broker knows no instances
@@ -118,6 +119,13 @@ func (a *Agent) register(ctx context.Context) error {
 	return nil
 }
 
+// address returns the public address. A new registration can change it at any time.
+func (a *Agent) address() string {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return publicAddress(a.complete)
+}
+
 // withIdentity returns the body of a request of this instance.
 func (a *Agent) withIdentity(given fields) fields {
 	a.mu.Lock()
@@ -168,7 +176,12 @@ func (a *Agent) Report(ctx context.Context, fields map[string]any) error {
 
 func (a *Agent) sendReport(ctx context.Context) error {
 	number := a.reportsSent.Add(1)
-	_, err := a.client.heartbeats.attach(ctx, a, "AGENT.REPORT", a.withIdentity(a.lastReport), 0)
+	report, isUnavailable := a.withIdentity(a.lastReport), a.client.heartbeats.hasLostWorkers(a)
+	if isUnavailable {
+		report["status"] = "unavailable"
+	}
+	a.isUnavailable.Store(isUnavailable)
+	_, err := a.client.heartbeats.attach(ctx, a, "AGENT.REPORT", report, 0)
 	a.isReportDue.Store(err != nil || number != a.reportsSent.Load()) // a newer report may have overtaken this one
 	return err
 }

@@ -53,6 +53,19 @@ func (o *ownAgents) complete(address string) string {
 	return orDefault(o.mailboxes[address], address)
 }
 
+func (o *ownAgents) has(address string) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.mailboxes[address] != ""
+}
+
+// addressFor returns the public address for an address, or for the name of one of these agents.
+func (o *ownAgents) addressFor(text string) string {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return publicAddress(orDefault(o.names[text], text))
+}
+
 // withOwner returns the body of a command about an agent, with the complete address if this program runs the agent.
 func (o *ownAgents) withOwner(body map[string]any) map[string]any {
 	name, _ := body["name"].(string)

@@ -57,7 +57,9 @@ type Consumer struct {
 
 	client      *commands
 	keeper      *leaseKeeper
+	heartbeats  *heartbeats
 	mailAddress string
+	served      string // the address for which the heartbeats count it as a worker
 	options     ConsumeOptions
 	workers     *workers
 	worker      string            // their name
@@ -95,7 +97,7 @@ func newConsumer(client *Client, mailAddress string, options ConsumeOptions, fun
 		client: &client.commands, keeper: client.keeper, mailAddress: mailAddress, options: options,
 		inflight: newInflightMessages(limit, concurrency), unhandled: map[string][]returned{}, hasMessages: newEvent(),
 		hasRoom: newEvent(), isStopping: newEvent(), isCancelled: newEvent(), ended: newEvent(),
-		fetched: newEvent(), onStart: client.onConsumerStarted,
+		fetched: newEvent(), onStart: client.onConsumerStarted, heartbeats: client.heartbeats,
 	}
 	c.fetching, c.stopFetch = context.WithCancel(context.Background())
 	c.acks = newAckSender(c)
@@ -118,9 +120,12 @@ func (c *Consumer) start() {
 		c.onStart(c)
 		if c.pattern != nil {
 			go c.pattern.run()
-		} else {
-			go c.run()
+			return
 		}
+		if c.workers != nil {
+			c.served = c.heartbeats.onWorkerStarted(c.mailAddress)
+		}
+		go c.run()
 	})
 }
 
@@ -244,6 +249,7 @@ func (c *Consumer) run() {
 	c.lock().Unlock()
 	if c.workers != nil {
 		c.workers.stop()
+		c.heartbeats.onWorkerEnded(c.served, c.err())
 	}
 	c.acks.finish()
 	c.ended.set()

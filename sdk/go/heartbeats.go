@@ -21,9 +21,11 @@ type heartbeats struct {
 	turns    chan struct{} // contains an item for each REPORT in progress
 	starting sync.Once
 
-	mu      sync.Mutex // also protects the leaseID of each agent
-	leaseID string
-	agents  map[*Agent]struct{} // those that run
+	mu       sync.Mutex // also protects the leaseID of each agent
+	leaseID  string
+	agents   map[*Agent]struct{} // those that run
+	workers  map[string]int      // how many run, by public address
+	unserved map[string]bool     // own mailboxes whose last worker has ended with an error
 }
 
 // agentReply is the reply to a REGISTER or a REPORT.
@@ -34,14 +36,17 @@ type agentReply struct {
 }
 
 func newHeartbeats(client *commands) *heartbeats {
-	turns := make(chan struct{}, reportsAtOnce)
-	return &heartbeats{client: client, turns: turns, leaseID: randomHex(16), agents: map[*Agent]struct{}{}}
+	return &heartbeats{
+		client: client, turns: make(chan struct{}, reportsAtOnce), leaseID: randomHex(16),
+		agents: map[*Agent]struct{}{}, workers: map[string]int{}, unserved: map[string]bool{},
+	}
 }
 
 func (h *heartbeats) add(agent *Agent) {
 	h.starting.Do(func() { go h.run(h.client.connection.generation()) })
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	delete(h.unserved, agent.address())
 	h.agents[agent] = struct{}{}
 }
 
@@ -62,6 +67,36 @@ func (h *heartbeats) replaceLease() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.leaseID = randomHex(16)
+}
+
+// onWorkerStarted returns the address for onWorkerEnded.
+func (h *heartbeats) onWorkerStarted(mailAddress string) string {
+	address := h.client.own.addressFor(mailAddress)
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.workers[address]++
+	delete(h.unserved, address)
+	return address
+}
+
+// onWorkerEnded: the error of a worker does not end the program, so its agent continues.
+func (h *heartbeats) onWorkerEnded(address string, failure error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.workers[address]--; h.workers[address] > 0 {
+		return
+	}
+	delete(h.workers, address)
+	if failure != nil && h.client.own.has(address) {
+		h.unserved[address] = true
+	}
+}
+
+// hasLostWorkers reports whether the agent must say that it is unavailable.
+func (h *heartbeats) hasLostWorkers(agent *Agent) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.unserved[agent.address()]
 }
 
 // attach sends a REGISTER or a REPORT, which also attaches the agent to the lease, unless it has stopped.
@@ -138,7 +173,8 @@ func (h *heartbeats) startReports() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for agent := range h.agents {
-		isCovered := agent.leaseID == h.leaseID && !agent.isReportDue.Load()
+		isReported := !agent.isReportDue.Load() && agent.isUnavailable.Load() == h.unserved[agent.address()]
+		isCovered := isReported && agent.leaseID == h.leaseID
 		if !isCovered && !agent.isReporting.Swap(true) {
 			go h.report(agent)
 		}

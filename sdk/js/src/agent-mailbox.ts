@@ -45,6 +45,15 @@ export class OwnAgents {
     return this.#mailboxes.get(address) ?? address;
   }
 
+  has(address: string): boolean {
+    return this.#mailboxes.has(address);
+  }
+
+  /** The public address for an address, or for the name of one of these agents. */
+  addressFor(text: string): string {
+    return publicAddress(this.#names.get(text) ?? text);
+  }
+
   /** The body of a command about an agent, with the complete address if this program runs the agent. */
   withOwner(fields: { name?: string; mailbox?: unknown }): object {
     const mailbox = fields.mailbox ? String(fields.mailbox) : this.#names.get(fields.name ?? "");

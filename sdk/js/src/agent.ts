@@ -42,6 +42,8 @@ export class Agent {
   leaseId = "";
   /** The broker may lack its latest report. @internal */
   isReportDue = false;
+  /** Its latest report says that its last worker has failed. @internal */
+  isUnavailable = false;
   readonly #mailbox: AgentMailbox;
   readonly #settings: object;
   #complete = ""; // the address with its owner token
@@ -158,7 +160,9 @@ export class Agent {
 
   async #sendReport(): Promise<void> {
     const number = ++this.#reportsSent;
-    const report = { program: this.#card.program, ...this.#report, ...this.#identity };
+    this.isUnavailable = this.heartbeats.hasLostWorkers(this);
+    const status = this.isUnavailable ? { status: "unavailable" } : {};
+    const report = { program: this.#card.program, ...this.#report, ...status, ...this.#identity };
     this.isReportDue = true;
     await this.#attach((options) => this.client.command("AGENT.REPORT", [], report, options));
     this.isReportDue = number !== this.#reportsSent; // a newer report may have overtaken this one

@@ -207,10 +207,11 @@ export class Client extends CommandClient {
     return checkReplay(this, checkMailbox(mailAddress, "checkReplay"), work, options);
   }
 
-  /** Stop the consumer with the client. */
+  /** Stop the consumer with the client. The status of an agent depends on its workers. */
   #onConsumerStarted(consumer: Consumer): void {
     for (const each of this.#consumers) if (each.hasEnded) this.#consumers.delete(each);
     this.#consumers.add(consumer);
+    if (consumer.isWorker) void this.#heartbeats.countWorker(consumer);
   }
 
   /**

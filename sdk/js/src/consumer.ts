@@ -158,6 +158,17 @@ export class Consumer implements AsyncIterable<Message> {
     if (this.#failure) throw this.#failure;
   }
 
+  /** Whether it runs a function for one mailbox. @internal */
+  get isWorker(): boolean {
+    return this.#workers !== undefined && !this.#pattern;
+  }
+
+  /** Wait for the end, and return its error. Unlike with `wait`, the program has not noticed the error then. @internal */
+  async outcome(): Promise<Mq9Error | undefined> {
+    await this.#ended.wait();
+    return this.#failure;
+  }
+
   /**
    * Finish the running work, then stop.
    *

@@ -2,6 +2,7 @@
 
 import type { Agent } from "./agent.js";
 import type { CommandClient } from "./commands.js";
+import type { Consumer } from "./consumer.js";
 import { isError } from "./errors.js";
 import { randomHex } from "./wire.js";
 
@@ -16,6 +17,8 @@ export class Heartbeats {
   readonly agents = new Set<Agent>();
   readonly #reporting = new Set<Agent>(); // their REPORT is in the queue, or in progress
   readonly #queue: Agent[] = [];
+  readonly #workers = new Map<string, number>(); // how many run, by public address
+  readonly #unserved = new Set<string>(); // own mailboxes whose last worker has ended with an error
   #senders = 0;
   #timer?: ReturnType<typeof setInterval>;
 
@@ -23,6 +26,7 @@ export class Heartbeats {
 
   add(agent: Agent): void {
     if (!this.agents.size) this.#start();
+    this.#unserved.delete(agent.address);
     this.agents.add(agent);
   }
 
@@ -34,6 +38,26 @@ export class Heartbeats {
   /** The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat. */
   replaceLease(): void {
     this.leaseId = randomHex(16);
+  }
+
+  /** Count a worker until it ends. Its error does not end the program, so its agent continues. */
+  async countWorker(worker: Consumer): Promise<void> {
+    const address = this.client.ownAgents.addressFor(worker.mailAddress);
+    this.#workers.set(address, (this.#workers.get(address) ?? 0) + 1);
+    this.#unserved.delete(address);
+    const failure = await worker.outcome();
+    const others = (this.#workers.get(address) ?? 1) - 1;
+    if (others) {
+      this.#workers.set(address, others);
+      return;
+    }
+    this.#workers.delete(address);
+    if (failure && this.client.ownAgents.has(address)) this.#unserved.add(address);
+  }
+
+  /** Whether the agent must report that it is unavailable. */
+  hasLostWorkers(agent: Agent): boolean {
+    return this.#unserved.has(agent.address);
   }
 
   #start(): void {
@@ -51,7 +75,8 @@ export class Heartbeats {
   async #beat(): Promise<void> {
     await this.#renew();
     for (const agent of this.agents) {
-      const isCovered = agent.leaseId === this.leaseId && !agent.isReportDue;
+      const isReported = !agent.isReportDue && agent.isUnavailable === this.hasLostWorkers(agent);
+      const isCovered = isReported && agent.leaseId === this.leaseId;
       if (isCovered || this.#reporting.has(agent)) continue;
       this.#reporting.add(agent);
       this.#queue.push(agent);

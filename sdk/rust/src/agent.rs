@@ -39,7 +39,8 @@ pub struct Agent {
 pub(crate) struct AgentState {
     pub client: Client,
     pub lease_id: Mutex<String>, // of the lease to which the broker has attached it; empty with an older broker
-    pub is_report_due: AtomicBool, // the broker may lack its latest report
+    is_report_due: AtomicBool,   // the broker may lack its latest report
+    is_unavailable: AtomicBool,  // its latest report says that its last worker has failed
     pub must_report: Event,      // a heartbeat sets it
     card: Map<String, Value>,    // as in the first REGISTER: reported fields would invalidate its signature
     mailbox: AgentMailbox,
@@ -78,6 +79,7 @@ impl Agent {
             client,
             lease_id: Mutex::default(),
             is_report_due: AtomicBool::new(false),
+            is_unavailable: AtomicBool::new(false),
             must_report: Event::new(),
             card,
             mailbox: AgentMailbox::new(&name, options.mailbox, key),
@@ -148,11 +150,20 @@ impl AgentState {
         *self.lease_id.lock().unwrap() == lease_id
     }
 
+    /// Whether the broker has its latest report, and this one is still true.
+    pub fn is_reported(&self) -> bool {
+        !self.is_report_due.load(Ordering::SeqCst) && self.is_unavailable.load(Ordering::SeqCst) == self.has_lost_workers()
+    }
+
+    fn has_lost_workers(&self) -> bool {
+        self.client.core.heartbeats.is_unserved(public_address(&self.address()))
+    }
+
     fn name(&self) -> &str {
         self.card["name"].as_str().unwrap_or_default()
     }
 
-    fn address(&self) -> String {
+    pub fn address(&self) -> String {
         self.address.lock().unwrap().clone()
     }
 
@@ -205,6 +216,11 @@ impl AgentState {
         let mut report = self.report.lock().unwrap().clone();
         report.extend([("name".into(), self.name().into()), ("mailbox".into(), self.address().into())]);
         report.insert("instance".into(), self.instance.clone().into());
+        let is_unavailable = self.has_lost_workers();
+        if is_unavailable {
+            report.insert("status".into(), "unavailable".into());
+        }
+        self.is_unavailable.store(is_unavailable, Ordering::SeqCst);
         self.attach("AGENT.REPORT", report, Duration::ZERO).await?;
         let may_be_overtaken = number != self.reports_sent.load(Ordering::SeqCst); // by a newer report
         self.is_report_due.store(may_be_overtaken, Ordering::SeqCst);

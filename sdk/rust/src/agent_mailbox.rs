@@ -54,6 +54,15 @@ impl OwnAgents {
         self.mailboxes.lock().unwrap().get(address).cloned().unwrap_or_else(|| address.into())
     }
 
+    pub fn has(&self, address: &str) -> bool {
+        self.mailboxes.lock().unwrap().contains_key(address)
+    }
+
+    /// The public address for an address, or for the name of one of these agents.
+    pub fn address_for(&self, text: &str) -> String {
+        public_address(self.names.lock().unwrap().get(text).map_or(text, String::as_str)).into()
+    }
+
     /// The body of a command about an agent, with the complete address if this program runs the agent.
     pub fn with_owner(&self, mut body: Value) -> Value {
         let text = |name| body[name].as_str().filter(|text: &&str| !text.is_empty());

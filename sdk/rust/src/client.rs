@@ -88,8 +88,8 @@ impl Drop for RunningCall<'_> {
 
 impl Core {
     pub fn new(connection: Connection, sealer: Sealer, linger: Duration) -> Self {
+        let own_agents = OwnAgents::of(connection.servers());
         Self {
-            own_agents: OwnAgents::of(connection.servers()),
             connection,
             ids: IdSource::new(),
             ack_ids: AckIds::default(),
@@ -97,7 +97,8 @@ impl Core {
             leases: Mutex::default(),
             calls: watch::Sender::new(0),
             consumers: Mutex::default(),
-            heartbeats: Heartbeats::new(),
+            heartbeats: Heartbeats::new(own_agents.clone()),
+            own_agents,
             inboxes: Inboxes::default(),
             sealer,
             names: Names::default(),

@@ -131,7 +131,8 @@ impl Consumer {
             tokio::spawn(consumer.clone().follow());
             return consumer;
         }
-        tokio::spawn(consumer.clone().run());
+        let served = consumer.workers.is_some().then(|| client.core.heartbeats.on_worker_started(mail_address));
+        tokio::spawn(consumer.clone().run(served));
         tokio::spawn(consumer.clone().fetch_all());
         tokio::spawn(consumer.clone().send_acks());
         consumer
@@ -216,7 +217,8 @@ impl Consumer {
         self.fetched.set();
     }
 
-    async fn run(self: Arc<Self>) {
+    /// `served` is the address for which the heartbeats count it as a worker.
+    async fn run(self: Arc<Self>, served: Option<String>) {
         match &self.workers {
             Some(workers) => drop(either(workers.run(&self), self.is_canceled.wait()).await),
             None => self.is_canceled.wait().await,
@@ -229,6 +231,9 @@ impl Consumer {
             // A loop may have ended because it failed; then the attempt must count, or the message returns for ever.
             let outcome = if self.workers.is_some() { "release" } else { "retry" };
             state.unhandled.entry(outcome).or_default().extend(unfinished);
+        }
+        if let Some(address) = served {
+            self.client.core.heartbeats.on_worker_ended(address, self.failure().is_some());
         }
         self.finish_acks().await;
         self.ended.set();

@@ -2,7 +2,7 @@
 //!
 //! The timer runs on the thread of the connection, so the agents stay online while a function blocks the runtime of the program.
 
-use std::sync::atomic::Ordering;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,9 @@ use tokio::sync::Semaphore;
 use tracing::warn;
 
 use crate::agent::AgentState;
+use crate::agent_mailbox::OwnAgents;
 use crate::client::{Client, Core};
+use crate::message::public_address;
 
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10); // after three missing ones, DISCOVER does not return the agent
 const CHECK: Duration = Duration::from_secs(1); // a heartbeat follows this long after a reconnect
@@ -23,6 +25,15 @@ pub(crate) struct Heartbeats {
     lease_id: Mutex<String>,
     agents: Mutex<Vec<Weak<AgentState>>>,
     starting: Once,
+    own_agents: Arc<OwnAgents>,
+    mailboxes: Mutex<Mailboxes>,
+}
+
+/// By public address.
+#[derive(Default)]
+struct Mailboxes {
+    workers: HashMap<String, usize>, // how many run
+    unserved: HashSet<String>,       // own ones whose last worker has ended with an error
 }
 
 /// A REGISTER whose outcome is unknown. Dropping it replaces the lease.
@@ -35,12 +46,14 @@ impl Drop for Unconfirmed<'_> {
 }
 
 impl Heartbeats {
-    pub fn new() -> Self {
+    pub fn new(own_agents: Arc<OwnAgents>) -> Self {
         let (turns, lease_id) = (Semaphore::new(REPORTS_AT_ONCE), Mutex::new(new_id()));
-        Self { turns, lease_id, agents: Mutex::default(), starting: Once::new() }
+        Self { turns, lease_id, agents: Mutex::default(), starting: Once::new(), own_agents, mailboxes: Mutex::default() }
     }
 
     pub fn add(&self, agent: &Arc<AgentState>) {
+        let address = agent.address();
+        self.mailboxes.lock().unwrap().unserved.remove(public_address(&address));
         self.agents.lock().unwrap().push(Arc::downgrade(agent));
         let core = &agent.client.core;
         self.starting.call_once(|| {
@@ -62,6 +75,31 @@ impl Heartbeats {
     /// The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat.
     pub fn replace_lease(&self) {
         *self.lease_id.lock().unwrap() = new_id();
+    }
+
+    /// Returns the address for `on_worker_ended`.
+    pub fn on_worker_started(&self, mail_address: &str) -> String {
+        let address = self.own_agents.address_for(mail_address);
+        let mut mailboxes = self.mailboxes.lock().unwrap();
+        *mailboxes.workers.entry(address.clone()).or_default() += 1;
+        mailboxes.unserved.remove(&address);
+        address
+    }
+
+    /// The error of a worker does not end the program, so its agent continues.
+    pub fn on_worker_ended(&self, address: String, has_failed: bool) {
+        let mut mailboxes = self.mailboxes.lock().unwrap();
+        let others = mailboxes.workers.remove(&address).map_or(0, |count| count - 1);
+        if others > 0 {
+            mailboxes.workers.insert(address, others);
+        } else if has_failed && self.own_agents.has(&address) {
+            mailboxes.unserved.insert(address);
+        }
+    }
+
+    /// Whether the agents of this mailbox must report that they are unavailable.
+    pub fn is_unserved(&self, address: &str) -> bool {
+        self.mailboxes.lock().unwrap().unserved.contains(address)
     }
 
     async fn renew(&self, client: &Client) {
@@ -88,7 +126,7 @@ impl Heartbeats {
     fn start_reports(&self) {
         let lease_id = self.lease_id();
         for agent in self.agents() {
-            if !agent.has_lease(&lease_id) || agent.is_report_due.load(Ordering::SeqCst) {
+            if !agent.has_lease(&lease_id) || !agent.is_reported() {
                 agent.must_report.set();
             }
         }

@@ -58,6 +58,9 @@ public sealed class Agent : IAsyncDisposable
     /// <summary>Whether the broker may lack its latest report.</summary>
     internal bool IsReportDue { get; private set; }
 
+    /// <summary>Whether its latest report says that its last worker has failed.</summary>
+    internal bool IsUnavailable { get; private set; }
+
     /// <summary>Tells the registry the state of the agent, for example <c>new { status = "busy" }</c>.</summary>
     /// <remarks>The fields stay until they are replaced.</remarks>
     public async Task ReportAsync(object? fields, CancellationToken cancellationToken = default)
@@ -112,7 +115,13 @@ public sealed class Agent : IAsyncDisposable
     {
         var number = Interlocked.Increment(ref _reportsSent);
         IsReportDue = true;
-        await AttachAsync(new("AGENT.REPORT", Report(added)), cancellation).ConfigureAwait(false);
+        var report = Report(added);
+        var isUnavailable = IsUnavailable = _client.Heartbeats.HasLostWorkers(this);
+        if (isUnavailable)
+        {
+            report["status"] = "unavailable";
+        }
+        await AttachAsync(new("AGENT.REPORT", report), cancellation).ConfigureAwait(false);
         IsReportDue = number != Volatile.Read(ref _reportsSent); // a newer report may have overtaken this one
     }
 

@@ -26,6 +26,11 @@ internal sealed class OwnAgents
 
     public string Complete(string address) => _byAddress.GetValueOrDefault(address, address);
 
+    public bool Has(string address) => _byAddress.ContainsKey(address);
+
+    /// <summary>The public address for an address, or for the name of one of these agents.</summary>
+    public string AddressFor(string text) => Wire.PublicAddress(_byName.GetValueOrDefault(text, text));
+
     /// <summary>The body of a command about an agent, with the complete address if this program runs the agent.</summary>
     public JsonObject WithOwner(JsonObject body)
     {

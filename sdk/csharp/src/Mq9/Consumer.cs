@@ -30,6 +30,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
     private readonly Signal _hasFetched = new(); // the last FETCH has its response
     private readonly CancellationTokenSource _closing = new();
     private readonly Lazy<Task> _closed;
+    private string? _served; // the address for which the heartbeats count it as a worker
     private volatile Window? _window; // only the task that fetches changes it
     private volatile ExceptionDispatchInfo? _failure;
 
@@ -194,6 +195,7 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             return false;
         }
         Client.OnConsumerStarted(this);
+        _served = _workers is null || IsPattern ? null : Client.Heartbeats.OnWorkerStarted(MailAddress);
         _ = IsPattern ? Task.Run(RunPatternAsync) : Task.Run(RunAsync);
         return true;
     }
@@ -405,6 +407,10 @@ public sealed partial class Consumer : IAsyncEnumerable<Message>, IAsyncDisposab
             GiveUp(_workers is null ? Outcome.Retry : Outcome.Release, _inflight.ClearUnfinished());
         }
         _workers?.Stop();
+        if (_served is not null)
+        {
+            Client.Heartbeats.OnWorkerEnded(_served, hasFailed: _failure is not null);
+        }
         await _acks.FinishAsync().ConfigureAwait(false);
         _hasEnded.Set();
     }

@@ -18,6 +18,9 @@ internal sealed class Heartbeats(Mq9Client client)
 
     private readonly ConcurrentDictionary<Agent, Task> _agents = []; // with the latest REPORT that a heartbeat has started
     private readonly SemaphoreSlim _turns = new(ReportsAtOnce);
+    private readonly Lock _gate = new(); // protects the next two fields
+    private readonly Dictionary<string, int> _workers = []; // how many run, by public address
+    private readonly HashSet<string> _unserved = []; // own mailboxes whose last worker has ended with an error
     private volatile string _leaseId = NewId();
     private bool _hasStarted;
 
@@ -28,6 +31,10 @@ internal sealed class Heartbeats(Mq9Client client)
 
     public void Add(Agent agent)
     {
+        lock (_gate)
+        {
+            _unserved.Remove(agent.Address);
+        }
         _agents[agent] = Task.CompletedTask;
         if (!Interlocked.Exchange(ref _hasStarted, true))
         {
@@ -39,6 +46,44 @@ internal sealed class Heartbeats(Mq9Client client)
 
     /// <summary>The lease may hold an instance that does not run. It lapses, and the next heartbeat moves the others.</summary>
     public void ReplaceLease() => _leaseId = NewId();
+
+    /// <summary>Returns the address for <see cref="OnWorkerEnded"/>.</summary>
+    public string OnWorkerStarted(string mailAddress)
+    {
+        var address = client.OwnAgents.AddressFor(mailAddress);
+        lock (_gate)
+        {
+            _workers[address] = _workers.GetValueOrDefault(address) + 1;
+            _unserved.Remove(address);
+        }
+        return address;
+    }
+
+    /// <summary>The error of a worker does not end the program, so its agent continues.</summary>
+    public void OnWorkerEnded(string address, bool hasFailed)
+    {
+        lock (_gate)
+        {
+            if (--_workers[address] > 0)
+            {
+                return;
+            }
+            _workers.Remove(address);
+            if (hasFailed && client.OwnAgents.Has(address))
+            {
+                _unserved.Add(address);
+            }
+        }
+    }
+
+    /// <summary>Whether the agent must report that it is unavailable.</summary>
+    public bool HasLostWorkers(Agent agent)
+    {
+        lock (_gate)
+        {
+            return _unserved.Contains(agent.Address);
+        }
+    }
 
     private static string NewId() => RandomNumberGenerator.GetHexString(32, lowercase: true);
 
@@ -93,7 +138,8 @@ internal sealed class Heartbeats(Mq9Client client)
     {
         foreach (var (agent, report) in _agents)
         {
-            var isCovered = agent.LeaseId == _leaseId && !agent.IsReportDue;
+            var isReported = !agent.IsReportDue && agent.IsUnavailable == HasLostWorkers(agent);
+            var isCovered = isReported && agent.LeaseId == _leaseId;
             if (!isCovered && report.IsCompleted)
             {
                 _agents.TryUpdate(agent, ReportAsync(agent), report);

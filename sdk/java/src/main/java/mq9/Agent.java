@@ -20,6 +20,7 @@ public final class Agent implements AutoCloseable {
 
     volatile String leaseId = ""; // of the lease to which the broker has attached it; empty with an older broker
     volatile boolean isReportDue; // the broker may lack its latest report
+    volatile boolean isUnavailable; // its latest report says that its last worker has failed
 
     private final Client client;
     private final String name;
@@ -148,6 +149,10 @@ public final class Agent implements AutoCloseable {
     private void sendReport() {
         Map<String, Object> report = new LinkedHashMap<>(lastReport);
         report.putAll(identity());
+        isUnavailable = client.heartbeats.hasLostWorkers(this);
+        if (isUnavailable) {
+            report.put("status", "unavailable");
+        }
         isReportDue = true;
         attach(headers -> client.callWith(Duration.ZERO, headers, "AGENT.REPORT", report));
         isReportDue = false;

@@ -68,6 +68,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     private final AtomicBoolean isStarted = new AtomicBoolean();
     private final ReentrantLock closing = new ReentrantLock(); // a drain and its deadline wait for the same requests
     final String mailAddress;
+    private String served; // the address for which the heartbeats count it as a worker
     final String groupName;
     final Duration ackWait;
     final boolean isUntilEmpty;
@@ -119,6 +120,9 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
     void start() {
         if (isStarted.compareAndSet(false, true)) {
             onStart.accept(this);
+            if (workers != null && pattern == null) {
+                served = client.heartbeats.onWorkerStarted(mailAddress);
+            }
             client.connection.executor.execute(pattern == null ? this::run : this::follow);
         }
     }
@@ -282,6 +286,7 @@ public final class Consumer extends Message.Source implements Iterable<Message>,
         });
         if (workers != null) {
             workers.stop();
+            client.heartbeats.onWorkerEnded(served, keeper.locked(() -> failure != null));
         }
         acks.finish();
         ended.set();

@@ -1,6 +1,7 @@
 package mq9;
 
 import java.time.Duration;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
@@ -23,12 +24,17 @@ final class Heartbeats {
     private final Set<Agent> reporting = ConcurrentHashMap.newKeySet(); // their REPORT waits, or is in progress
     private final Semaphore turns = new Semaphore(REPORTS_AT_ONCE, true);
     private final AtomicBoolean isStarted = new AtomicBoolean();
+    /** How many workers run, by public address. The monitor of this object protects it. */
+    private final Map<String, Integer> workers = new HashMap<>();
+    /** Own mailboxes whose last worker has ended with an error. */
+    private final Set<String> unserved = ConcurrentHashMap.newKeySet();
 
     Heartbeats(Client client) {
         this.client = client;
     }
 
     void add(Agent agent) {
+        unserved.remove(agent.address());
         agents.add(agent);
         if (isStarted.compareAndSet(false, true)) {
             int generation = client.connection.generation.get();
@@ -39,6 +45,30 @@ final class Heartbeats {
     /** The lease may hold an instance that does not run. It lapses, and the others move with the next heartbeat. */
     void replaceLease() {
         leaseId = Wire.randomHex(16);
+    }
+
+    /** Returns the address for {@link #onWorkerEnded}. */
+    synchronized String onWorkerStarted(String mailAddress) {
+        String address = client.ownAgents.addressFor(mailAddress);
+        workers.merge(address, 1, Integer::sum);
+        unserved.remove(address);
+        return address;
+    }
+
+    /** The error of a worker does not end the program, so its agent continues. */
+    synchronized void onWorkerEnded(String address, boolean hasFailed) {
+        if (workers.merge(address, -1, Integer::sum) > 0) {
+            return;
+        }
+        workers.remove(address);
+        if (hasFailed && client.ownAgents.has(address)) {
+            unserved.add(address);
+        }
+    }
+
+    /** Whether the agent must report that it is unavailable. */
+    boolean hasLostWorkers(Agent agent) {
+        return unserved.contains(agent.address());
     }
 
     /** Sends heartbeats until the connection is closed, also after each reconnect. */
@@ -85,13 +115,17 @@ final class Heartbeats {
     /** Starts a REPORT for each agent that the lease does not cover. */
     private void startReports() {
         List<Agent> due = agents.stream()
-                .filter(agent -> agent.isReportDue || !agent.leaseId.equals(leaseId))
+                .filter(agent -> !isReported(agent) || !agent.leaseId.equals(leaseId))
                 .filter(reporting::add)
                 .toList();
         for (Agent agent : due) {
             turns.acquireUninterruptibly();
             client.connection.executor.execute(() -> report(agent));
         }
+    }
+
+    private boolean isReported(Agent agent) {
+        return !agent.isReportDue && agent.isUnavailable == hasLostWorkers(agent);
     }
 
     private void report(Agent agent) {

@@ -34,6 +34,15 @@ final class OwnAgents {
         return mailboxes.getOrDefault(address, address);
     }
 
+    boolean has(String address) {
+        return mailboxes.containsKey(address);
+    }
+
+    /** The public address for an address, or for the name of one of these agents. */
+    String addressFor(String text) {
+        return Wire.publicAddress(names.getOrDefault(text, text));
+    }
+
     /** The tokens of a subject. The first one is an address. */
     String[] complete(String... tokens) {
         String[] completed = tokens.clone();
