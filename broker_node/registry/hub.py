@@ -33,6 +33,7 @@ def download() -> Path:
 
     logging.getLogger("huggingface_hub").setLevel(logging.ERROR)  # it has a log format of its own, and we log the result
     constants.HF_HUB_DISABLE_XET = True  # the other way to download can replace the SIGINT handler of the process
+    constants.HF_HUB_DISABLE_TELEMETRY = True  # it would make another request, and report which tools run on this machine
     return Path(hf_hub_download(REPOSITORY, NAME, revision=REVISION))
 
 

@@ -30,6 +30,7 @@ class Hub(ThreadingHTTPServer):
     def __init__(self) -> None:
         self.content = hub.download().read_bytes()
         self.refuses = False
+        self.paths: set[str] = set()
         self.answers = threading.Event()
         self.answers.set()
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -39,6 +40,7 @@ class _Handler(BaseHTTPRequestHandler):
     server: Hub
 
     def do_HEAD(self) -> None:
+        self.server.paths.add(self.path)
         self.server.answers.wait()
         if self.server.refuses or not self.path.endswith(f"/{hub.REVISION}/{hub.NAME}"):
             self.send_error(403)
@@ -91,6 +93,7 @@ async def test_first_text_downloads_the_model(model_hub: Hub, make_server: Calla
 
     await until("the model to be used", is_semantic, 60)
     assert "failed" not in server.log  # after a failure, the next attempt would come much later
+    assert model_hub.paths == {f"/{hub.REPOSITORY}/resolve/{hub.REVISION}/{hub.NAME}"}  # no telemetry
 
 
 @pytest.mark.slow

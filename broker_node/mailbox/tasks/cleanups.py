@@ -98,7 +98,7 @@ class Cleanups:
     def check_ended(self, mailbox: Mailbox, task: Task) -> None:
         """Raise UNAVAILABLE while the clean-up of the task needs its steps."""
         if self._store.has_open_cleanup(mailbox, task):
-            raise error("UNAVAILABLE", reason=f"the clean-up task {task.head.cleanup.decode()} has not ended; wait, or cancel it")
+            raise error("UNAVAILABLE", reason=f"the compensation task {task.head.cleanup.decode()} has not ended; wait, or cancel it")
 
     def check_retry(self, mailbox: Mailbox, task: Task, *, has_chosen_step: bool) -> None:
         """Raise an error if a retry would repeat work that is not undone, or undo the work of a later run."""
@@ -108,7 +108,7 @@ class Cleanups:
         if task.head.cleanup_of:
             ended = self._store.find(mailbox, task.head.cleanup_of)
             if ended is not None and ended.head.cleanup != task.id:
-                raise error("INVALID_REQUEST", reason="the task that this clean-up should undo has run again")
+                raise error("INVALID_REQUEST", reason="the task that this compensation should undo has run again")
 
     def stop_if_failed(self, mailbox: Mailbox, task: Task) -> None:
         """A worker is about to get a subtask that its parent has started again. It fails if its clean-up has."""
@@ -119,7 +119,7 @@ class Cleanups:
         cleanup = self._store.find(mailbox, task.head.cleanup) if task.head.cleanup else None
         if cleanup is None or cleanup.head.state not in (TaskState.FAILED, TaskState.REJECTED):
             return ""
-        return "its clean-up task has failed, so its steps are not undone; retry the clean-up first, or retry from a step"
+        return "its compensation task has failed, so its steps are not undone; retry the compensation first, or retry from a step"
 
     def pause_ms(self, mailbox: Mailbox, task: Task) -> int:
         """A worker is about to get the task. Returns how long its message must wait for a clean-up, or for the worker before it.

@@ -105,7 +105,7 @@ class Pressure:
             return f"{use}, and a mailbox that keeps all messages evicts no tasks. Set a short task_keep, or {purge}"
         if ledger.sizes[Rank.NEEDED] > size // 2:
             return (
-                f"{use}. Parents, clean-up tasks or conversations still need them, also parents that have failed. "
+                f"{use}. Parents, compensation tasks or conversations still need them, also parents that have failed. "
                 f"Retry such parents, or {purge} in their mailbox, and then in this one"
             )
         return f"{use}, and the latest results stay for their callers. Retry later, or {purge}"

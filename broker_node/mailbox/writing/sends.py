@@ -405,7 +405,7 @@ class Sends:
         is_returned = any((each.address, each.payload) == (origin, letter.payload) for each in sends)
         task = headers.get("mq9-dead-letter-task", "")
         if is_returned and "mq9-cleanup" in headers:
-            raise error("INVALID_REQUEST", reason=f"the dead letter is that of the clean-up task {task}; retry this task instead")
+            raise error("INVALID_REQUEST", reason=f"the dead letter belongs to compensation task {task}; retry this task instead")
         if is_returned and "mq9-dead-letter-resume" in headers and not allows_new:
             reason = f"a new task would repeat the finished steps of {task}; retry this task instead, or set allow_new"
             raise error("INVALID_REQUEST", reason=reason)

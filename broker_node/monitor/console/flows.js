@@ -38,5 +38,5 @@ export async function flows() {
 
 function endView({ mail_address: address, agent, user }) {
   if (address) return link(agent || address, ["tasks", address, "all"]);
-  return user ? `user ${user}` : "programs";
+  return user ? `user ${user}` : "applications";
 }

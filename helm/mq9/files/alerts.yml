@@ -32,12 +32,12 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has no lease from the meta nodes: it does not reach most of them, or has too little processor time"
+          summary: "{{ $labels.instance }} has no lease from the meta nodes: it does not reach most of them, or has too little CPU time"
       - alert: Mq9DamagedRecords
         expr: increase(mq9_damaged_records_total[1h]) > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has damaged records: see its log, and run `mq9 verify`"
+          summary: "{{ $labels.instance }} has corrupt records: see its log, and run `mq9 verify`"
       - alert: Mq9DiskAlmostFull
         expr: mq9_disk_free_bytes < 1.5 * mq9_disk_reserve_bytes
         for: 10m

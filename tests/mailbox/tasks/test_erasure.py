@@ -52,7 +52,7 @@ def test_delete_reaches_the_cleanups_of_all_rounds(desk):
     run = desk.start(SECRET.encode())
     for _ in range(2):
         good(desk.store(run, REFUND, state="failed"))
-        assert "clean-up" in desk.call("DELETE", run, "boss")["error"]
+        assert "compensation task" in desk.call("DELETE", run, "boss")["error"]
         good(desk.update(desk.take(), "completed"))
         good(desk.call("RETRY", run))
         run = desk.take()

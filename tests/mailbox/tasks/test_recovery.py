@@ -88,7 +88,7 @@ def fail_with_its_cleanup(desk: Desk, run: Reply) -> Reply:
 
 def test_task_does_not_start_over_after_a_failed_cleanup(desk: Desk) -> None:
     cleanup = fail_with_its_cleanup(desk, run := desk.start())
-    assert "clean-up task has failed" in desk.call("RETRY", run)["error"]
+    assert "compensation task has failed" in desk.call("RETRY", run)["error"]
     good(desk.call("RETRY", cleanup))
     good(desk.update(desk.take(), "completed"))
     good(desk.call("RETRY", run))
@@ -104,7 +104,7 @@ def test_subtask_does_not_start_over_after_a_failed_cleanup(desk: Desk) -> None:
     good(desk.call("RETRY", parent))
     good(desk.submit(desk.take()))
     assert not desk.ready("talk")
-    assert "clean-up task has failed" in desk.status(child)["reason"]
+    assert "compensation task has failed" in desk.status(child)["reason"]
     assert desk.steps(child)["count"] == 2
 
 
