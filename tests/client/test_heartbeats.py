@@ -139,7 +139,7 @@ async def test_agent_whose_worker_has_failed_is_not_online(client: mq9.Client) -
             with pytest.raises(mq9.NotFound):
                 await worker.wait()
             assert await status_of(client, agent) == "unavailable"
-        async with agent.work(echo):
+        async with client.work(agent.name, echo):
             assert await status_of(client, agent) == "online"
             assert await (await client.submit(agent.address, "hello")).result() == "hello"
         assert await status_of(client, agent) == "online"  # the program itself has ended this worker

@@ -58,18 +58,19 @@ class WorkerPlan:
     def __init__(self, function: Function) -> None:
         self.concurrency = function.concurrency
         self._function = function
-        self._started: tuple[Consumer, Reading] | None = None
+        self._started: tuple[Consumer, Reading, str] | None = None
 
     def start(self, consumer: Consumer, reading: Reading) -> Workers:
-        self._started = consumer, reading
-        reading.heartbeats.on_worker_started(consumer.mail_address)
+        address = consumer.owner.own_agents.get(consumer.mail_address, consumer.mail_address)  # it may be an agent's name
+        self._started = consumer, reading, address
+        reading.heartbeats.on_worker_started(address)
         return Workers(consumer.owner, reading, consumer, self._function)
 
     def close(self) -> None:
         self._function.close()
         if self._started is not None:
-            (consumer, reading), self._started = self._started, None
-            reading.heartbeats.on_worker_ended(consumer.mail_address, consumer.wait)
+            (consumer, reading, address), self._started = self._started, None
+            reading.heartbeats.on_worker_ended(address, consumer.wait)
 
 
 class Workers:
