@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker_node.base.callbacks import Done
@@ -33,6 +34,8 @@ from broker_node.cluster.membership.standstills import Standstills
 from broker_node.cluster.pubsub.router import ClusterRouter
 from broker_node.cluster.replication.replicator import TICK_S, Replicator
 from broker_node.cluster.routing import audit_relay
+from broker_node.cluster.routing.envelopes import Forward, read_forwards
+from broker_node.cluster.routing.link_backlog import Handler, LinkBacklog
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.transport.link import Link
 from broker_node.cluster.transport.peers import VERSION, VERSION_MIN, PeerLinks
@@ -95,6 +98,11 @@ class ClusterEvents(Protocol):
         """This broker cannot serve while others may, or can serve again."""
 
 
+def _close_after_bug(link: Link) -> None:
+    log.exception("closing the link of %s: a bug in the handler of a batch", link.node)  # noqa: LOG004  # called by a handler
+    link.close("a bug in the handler of a batch")
+
+
 class ClusterNode:
     """Everything that makes a broker a member of a cluster. `router` is the `Cluster` of the broker."""
 
@@ -134,7 +142,7 @@ class ClusterNode:
         store = broker.store
         self._pauses = Pauses(store, broker.commit, clock, broker.hooks.call_later) if isinstance(store, LmdbStore) else None
         # In this order within a batch.
-        self._handlers: dict[str, Callable[[Any, Iterable[Any]], None]] = {
+        self._handlers: dict[str, Handler] = {
             "standings": self._on_standings,
             "interests": self._interest.on_interests,
             "appends": self.replicator.on_appends,
@@ -147,7 +155,10 @@ class ClusterNode:
             "discovered": self._coordinator.on_replies,
             **self.router.handlers,
         }
+        self._backlog = LinkBacklog(clock, broker.hooks, _close_after_bug)
         self._handlers["forwards"] = self._on_forwards
+        for name in ("gone", "subs", "credits"):  # these must not overtake the requests of their clients
+            self._handlers[name] = partial(self._backlog.add, partial(self._unless_closed, self._handlers[name]))
 
     # --- Life -----------------------------------------------------------------------------------------------------
 
@@ -344,7 +355,7 @@ class ClusterNode:
     def on_batch(self, link: Link, batch: PeerBatch) -> None:
         """Another broker sent messages."""
         if self._is_closed:  # the store may be closed
-            self.router.remote_requests.return_forwards(link, batch.forwards)
+            self._on_forwards(link, batch.forwards)
             return
         fields = {field.name: messages for field, messages in batch.ListFields()}
         for name, handle in self._handlers.items():
@@ -352,9 +363,19 @@ class ClusterNode:
                 handle(link, fields[name])
 
     def _on_forwards(self, link: Link, forwards: Iterable[bytes]) -> None:
+        self._backlog.add(self._run_forwards, link, [row for each in forwards for row in read_forwards(each)])
+
+    def _run_forwards(self, link: Link, rows: Iterable[Forward]) -> None:
+        if self._is_closed:
+            self.router.remote_requests.return_forwards(link, rows)
+            return
         before = self.replicator.uncommitted_bytes
-        self.router.remote_requests.on_forwards(link, forwards)
+        self.router.remote_requests.on_forwards(link, rows)
         self.replicator.count_as_forwarded(self.replicator.uncommitted_bytes - before)
+
+    def _unless_closed(self, handle: Handler, link: Link, rows: Sequence[Any]) -> None:
+        if not self._is_closed:
+            handle(link, rows)
 
     def on_link_up(self, link: Link) -> None:
         """This broker opened a link."""
@@ -378,6 +399,7 @@ class ClusterNode:
 
     def on_accepted_down(self, link: Link) -> None:
         """A link that another broker opened has closed."""
+        self._backlog.drop(link)
         self._peer_statuses.on_link_down(link)
         self._interest.on_link_down(link)
         self.router.on_link_down(link)

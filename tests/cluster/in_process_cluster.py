@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from broker_node.cluster.pubsub.router import ClusterRouter
+from broker_node.cluster.routing.envelopes import read_forwards
 from broker_node.cluster.routing.mailbox_router import MailboxRouter
 from broker_node.cluster.view import ReplicaState
 from broker_node.dispatch.broker import Broker
@@ -113,6 +114,8 @@ class ClusterBroker(InProcessBroker):
     def _on_batch(self, link: MemoryLink, batch: PeerBatch) -> None:
         for kind, handle in {**self._interest_handlers, **self.router.handlers}.items():
             messages = getattr(batch, kind)
+            if kind == "forwards":
+                messages = [row for each in messages for row in read_forwards(each)]
             if messages:
                 handle(link, messages)
 

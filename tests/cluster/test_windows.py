@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -116,6 +117,15 @@ def test_a_window_follows_its_mailbox(cluster: InProcessCluster) -> None:
     assert [*seen, *take(client, reply)] == [1, 2, 3, 4]
 
 
+def assert_arrival_in_rounds(cluster: InProcessCluster, leader: str, box: str, total: int) -> None:
+    active, counts = cluster[leader].partition(cluster.slot(box)).mailboxes.active, [0]
+    for _ in range(5):
+        counts.append(len(active[box.encode()].waiters.long_polls) if box.encode() in active else 0)
+        cluster.advance(1.01 * ROUND_S)
+    assert max(later - earlier for earlier, later in pairwise(counts)) <= REPEATS_MAX + 1  # and a probe
+    assert counts[-1] == total
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("former", "leader"), [("a", "b"), ("b", "a")])
 def test_many_windows_follow_their_mailbox_in_rounds(cluster: InProcessCluster, former: str, leader: str) -> None:
@@ -128,16 +138,23 @@ def test_many_windows_follow_their_mailbox_in_rounds(cluster: InProcessCluster, 
     cluster.move(cluster.slot(box), leader)
     gone.close()
     repeat(cluster, client, box, replies.pop(), 0)
-    partition = cluster[leader].partition(cluster.slot(box))
-    assert partition is not None
-    counts = []
-    for _ in range(3):
-        counts.append(len(partition.mailboxes.active[box.encode()].waiters.long_polls))
-        cluster.advance(1.5 * ROUND_S)
-    assert 0 < counts[0] <= REPEATS_MAX < counts[1] <= counts[2] == len(replies)
+    assert_arrival_in_rounds(cluster, leader, box, len(replies))
     for _ in replies:
         client.send(box, b"x")
     assert [len(take(client, reply)) for reply in replies] == [1] * len(replies)
+
+
+@pytest.mark.parametrize("leader", ["a", "b"])
+@pytest.mark.parametrize("config", [{"window": 1}, {"max_wait_ms": 9000}])
+def test_fetches_that_waited_for_a_leader_reach_it_in_rounds(cluster: InProcessCluster, leader: str, config: Any) -> None:
+    box, client = cluster.address_at("b"), cluster["a"].client()
+    client.command("MAILBOX.CREATE", {"name": box})
+    cluster.remove_leader(cluster.slot(box))
+    for _ in range(2 * REPEATS_MAX):
+        client.publish(f"MSG.FETCH.{box}", {"group_name": "g", "config": config})
+    cluster.run()
+    cluster.elect(cluster.slot(box), leader)
+    assert_arrival_in_rounds(cluster, leader, box, 2 * REPEATS_MAX)
 
 
 def test_a_client_that_has_unsubscribed_loses_no_message(cluster: InProcessCluster) -> None:

@@ -52,7 +52,7 @@ from broker_node.cluster.routing.envelopes import (
     split_burst,
 )
 from broker_node.cluster.routing.pending import PendingRequests
-from broker_node.cluster.routing.relayed_windows import RelayedWindow
+from broker_node.cluster.routing.relayed_windows import RelayedWindow, RelayedWindows
 from broker_node.cluster.routing.send_rows import Origin, SendRow, origin_of, size_of
 from broker_node.cluster.view import ClusterView, PeerLink
 from broker_node.commands.feeds import FEED_FETCH
@@ -141,6 +141,7 @@ class Forwarder:
 
     def __init__(self, view: ClusterView, clock: Clock, hooks: LoopHooks, run: Callable[[Forwardable], bool]) -> None:
         """`run` runs a request on this broker, and returns False if its slot is not served here."""
+        self.windows = RelayedWindows(view, hooks, self.forward)
         self.forwarded = 0  # since start
         self.in_flight = 0
         self.long_polls = Shares(FORWARDS_MAX)  # those in flight that can wait for messages
@@ -424,7 +425,10 @@ class Forwarder:
             if self._returning[slot].node == self._view.leader(slot):
                 return
             self._end_returning(slot)  # the former leader may never reply
+        all_requests |= self._view.leader(slot) == self._view.node
         while (request := self.pending.pop(slot)) is not None:
+            if all_requests and self.windows.postpone_fetch(request):
+                continue
             try:
                 if self._run(request):
                     continue

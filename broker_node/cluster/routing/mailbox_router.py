@@ -27,7 +27,6 @@ from broker_node.cluster.routing.forwarder import Forwarder
 from broker_node.cluster.routing.keepalives import RENEW, Keepalives
 from broker_node.cluster.routing.public_directory import LIST_PUBLIC, MISSED_PUBLIC, PublicMailboxLists
 from broker_node.cluster.routing.quota_reports import QUOTA_USE, QuotaReports
-from broker_node.cluster.routing.relayed_windows import RelayedWindows
 from broker_node.cluster.routing.remote_requests import InternalHandler, RemoteRequest, RemoteRequestHandler, client_error
 from broker_node.cluster.routing.request_slots import slot_for, slot_of_mailbox
 from broker_node.cluster.view import ClusterView, PeerLink
@@ -87,7 +86,7 @@ class MailboxRouter:
         self._links: dict[str, PeerLink] = {}
         self._leaders: dict[int, tuple[str, int]] = {}  # name and epoch, of the newest view
         self.forwarder = Forwarder(view, broker.clock, broker.hooks, self._run)
-        self._windows = RelayedWindows(view, broker.hooks, self.forwarder.forward)
+        self._windows = self.forwarder.windows
         self.subscriptions = RoutedSubscriptions(view, self.partitions_here, broker.hooks)
         self.subscribers = RemoteSubscribers(self.partitions_here)
         self._lists = PublicMailboxLists(view, self.partitions_here, self.forwarder, broker.scans)

@@ -9,7 +9,7 @@
 
 The request is also repeated when the link breaks or the slot moves, so the window follows its slot to the next leader.
 These repetitions are paced: a leader that opened all windows of a shard in one turn of its event loop could not renew its lease,
-and would return them all again.
+and would return them all again. So are all FETCH requests that have waited for a leader.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import msgspec
 
 from broker_node.base.loop_hooks import LoopHooks
 from broker_node.cluster.view import ClusterView
+from broker_node.commands.forwardable import Forwardable
 from broker_node.commands.request import Request, Route
 from broker_node.commands.windows import END, check_windows
 from broker_node.mailbox.reading.ack_processor import SINGLE, Outcome
@@ -38,6 +39,10 @@ ROUND_S: Final = 0.1
 OnWindow = Callable[["RelayedWindow"], None]
 
 
+def _is_awaited(request: Request) -> bool:
+    return bool(request.reply_to) and request.client.presence.is_connected
+
+
 class RelayedWindows:
     """The open windows of the clients of this broker for which other brokers have served messages, or will."""
 
@@ -47,8 +52,8 @@ class RelayedWindows:
         self._hooks = hooks
         self._forward = forward
         self._windows: WeakValueDictionary[tuple[int, bytes], RelayedWindow] = WeakValueDictionary()
-        self.paused: set[RelayedWindow] = set()  # their clients are slow, or they are in `_repeats`
-        self._repeats: deque[RelayedWindow] = deque()  # for later rounds
+        self.paused: set[Request] = set()  # their clients are slow, or they are in `_repeats`
+        self._repeats: deque[Request] = deque()  # for later rounds
         self._repeated = 0  # in this round
 
     def has_paused(self, client_id: int) -> bool:
@@ -57,7 +62,7 @@ class RelayedWindows:
     def _continue(self, window: RelayedWindow) -> None:
         """Ask for the next messages, unless the client is gone or slow."""
         self.paused.discard(window)
-        if not window.reply_to or not window.client.presence.is_connected:
+        if not _is_awaited(window):
             return
         if not window.client.is_ready():
             self.paused.add(window)
@@ -66,23 +71,33 @@ class RelayedWindows:
         window.deadline_s = 0.0
         self._forward(window)
 
-    def _repeat(self, window: RelayedWindow) -> None:
+    def _repeat(self, request: Request) -> None:
+        if not self._postpone(request):
+            self._forward(request)
+
+    def postpone_fetch(self, request: Forwardable) -> bool:
+        """A request has waited for a leader. True: it is a FETCH, and a later round forwards it, because this one is full."""
+        if not isinstance(request, Request) or request.command.name != "MSG.FETCH":
+            return False
+        return _is_awaited(request) and self._postpone(request)
+
+    def _postpone(self, request: Request) -> bool:
         if self._repeated >= REPEATS_MAX:
-            self.paused.add(window)
-            self._repeats.append(window)
-            return
+            self.paused.add(request)
+            self._repeats.append(request)
+            return True
         if not self._repeated:
             self._hooks.call_later(ROUND_S, self._begin_round)
         self._repeated += 1
-        self._forward(window)
+        return False
 
     def _begin_round(self) -> None:
         self._repeated = 0
         while self._repeats and self._repeated < REPEATS_MAX:
-            window = self._repeats.popleft()
-            self.paused.discard(window)
-            if window.reply_to and window.client.presence.is_connected:
-                self._repeat(window)
+            request = self._repeats.popleft()
+            self.paused.discard(request)
+            if _is_awaited(request):
+                self._repeat(request)
 
     def on_served_here(self, request: Request) -> None:
         """A request that needs no relay may replace or end a paused window, whose slot has moved to this broker."""

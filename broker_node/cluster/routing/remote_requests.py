@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from itertools import chain, count, groupby
+from itertools import count, groupby
 from typing import TYPE_CHECKING, Final
 
 from broker_node.base.dialect import Dialect
@@ -33,7 +33,6 @@ from broker_node.cluster.routing.envelopes import (
     STOP_WINDOW,
     Forward,
     Reply,
-    read_forwards,
     sends_in,
     split_burst,
 )
@@ -228,9 +227,9 @@ class RemoteRequestHandler:
         self._acknowledged: list[tuple[PeerLink, int]] = []  # requests whose reply waits
         self._returning: set[tuple[PeerLink, int]] = set()  # slots: see forwarder.py
 
-    def on_forwards(self, link: PeerLink, forwards: Iterable[bytes]) -> None:
+    def on_forwards(self, link: PeerLink, rows: Iterable[Forward]) -> None:
         """Another broker forwarded requests."""
-        self._on_rows(link, chain.from_iterable(map(read_forwards, forwards)))
+        self._on_rows(link, rows)
         self.end_dropped()
 
     def _on_rows(self, link: PeerLink, all_rows: Iterable[Forward]) -> None:
@@ -247,9 +246,9 @@ class RemoteRequestHandler:
     def _split(self, row: Forward) -> list[Forward]:
         return split_burst(row, lambda subject: self._broker.find_partition(self._broker.route(subject).argument)[0])
 
-    def return_forwards(self, link: PeerLink, forwards: Iterable[bytes]) -> None:
+    def return_forwards(self, link: PeerLink, rows: Iterable[Forward]) -> None:
         """This broker has closed. Without a reply, the other one would not know that it may repeat these requests."""
-        for row in chain.from_iterable(map(read_forwards, forwards)):
+        for row in rows:
             for forward in self._split(row) if row.request else ():
                 link.send_row("replies", Reply(forward.request, NOT_LEADER, epoch=forward.epoch), ROW_BYTES)
 

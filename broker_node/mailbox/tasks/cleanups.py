@@ -98,7 +98,7 @@ class Cleanups:
     def check_ended(self, mailbox: Mailbox, task: Task) -> None:
         """Raise UNAVAILABLE while the clean-up of the task needs its steps."""
         if self._store.has_open_cleanup(mailbox, task):
-            raise error("UNAVAILABLE", reason=f"the compensation task {task.head.cleanup.decode()} has not ended; wait, or cancel it")
+            raise error("UNAVAILABLE", reason=f"compensation task {task.head.cleanup.decode()} has not ended; wait, or cancel it")
 
     def check_retry(self, mailbox: Mailbox, task: Task, *, has_chosen_step: bool) -> None:
         """Raise an error if a retry would repeat work that is not undone, or undo the work of a later run."""

@@ -1,0 +1,79 @@
+"""Processes the requests of other brokers in turns, so that a flood of them does not hold the event loop.
+
+Their brokers apply no backpressure to requests that only wait, although starting one is work. After a failover, tens of thousands
+arrive together. In one iteration of the loop, they would keep this broker from answering pings and renewing its lease.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from broker_node.base.holdings import holds
+from broker_node.base.loop_hooks import LoopHooks
+from broker_node.cluster.view import PeerLink
+from mq9.clock import Clock
+
+TURN_S: Final = 0.05  # in one iteration of the event loop
+ROWS_AT_ONCE: Final = 256  # between two readings of the clock
+_NOTICED_S: Final = 0.005  # less time is added to the next iteration, which saves a call in each one
+
+Handler = Callable[[Any, Sequence[Any]], None]
+
+
+class _Part(NamedTuple):
+    handle: Handler
+    rows: Sequence[Any]
+
+
+@holds(for_requests="_parts")
+class LinkBacklog:
+    """The rows of each link stay in their order, and the links take turns."""
+
+    def __init__(self, clock: Clock, hooks: LoopHooks, on_bug: Callable[[Any], None]) -> None:
+        """`on_bug` gets the link if a handler raises an exception in a later turn."""
+        self._now_s = clock.monotonic_s
+        self._hooks = hooks
+        self._on_bug = on_bug
+        self._parts: dict[PeerLink, deque[_Part]] = {}
+        self._used_s = 0.0  # in this iteration
+        self._has_next_turn = False
+
+    def add(self, handle: Handler, link: PeerLink, rows: Sequence[Any]) -> None:
+        """Call `handle` for these rows: now, or in parts and later."""
+        for start in range(0, len(rows), ROWS_AT_ONCE):
+            part = rows[start : start + ROWS_AT_ONCE]
+            if link in self._parts or self._used_s >= TURN_S:
+                self._parts.setdefault(link, deque()).append(_Part(handle, part))
+            else:
+                self._run(handle, link, part)
+
+    def drop(self, link: PeerLink) -> None:
+        """The link has closed, so the other broker treats its requests as lost."""
+        self._parts.pop(link, None)
+
+    def _run(self, handle: Handler, link: PeerLink, rows: Sequence[Any]) -> None:
+        start_s = self._now_s()
+        handle(link, rows)
+        self._used_s += self._now_s() - start_s
+        if self._used_s > _NOTICED_S and not self._has_next_turn:
+            self._has_next_turn = True
+            self._hooks.call_soon(self._on_next_turn)
+
+    def _on_next_turn(self) -> None:
+        self._has_next_turn, self._used_s = False, 0.0
+        while self._parts and self._used_s < TURN_S:
+            self._run_next()
+
+    def _run_next(self) -> None:
+        link = next(iter(self._parts))
+        parts = self._parts.pop(link)
+        handle, rows = parts.popleft()
+        if parts:
+            self._parts[link] = parts
+        try:
+            self._run(handle, link, rows)
+        except Exception:  # noqa: BLE001  # `on_bug` logs it, and the other links continue
+            self.drop(link)
+            self._on_bug(link)
