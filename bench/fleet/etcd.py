@@ -183,4 +183,7 @@ def measure(plan: Plan) -> None:
     print(f"etcd, {plan.agents:,} leases and watches", flush=True)
     with tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=plan.directory) as directory, ExitStack() as stack:
         nodes = _start_nodes(Path(directory), stack)
-        asyncio.run(_measure(plan, list(nodes), list(nodes.values())))
+        try:
+            asyncio.run(_measure(plan, list(nodes), list(nodes.values())))
+        except* (asyncio.IncompleteReadError, TimeoutError):
+            show("no result", "etcd has ended a stream or stopped replying; the machine is probably too small for this fleet")
