@@ -29,7 +29,8 @@ WARM_S: Final = 0.5  # files grow, and caches fill
 
 Cluster = Mq9Cluster | JetStreamCluster
 Result = dict[str, Any]
-RunTask = Callable[[int, int], Awaitable[object]]  # the number of the caller and that of the task -> its result
+# the number of the caller and that of the task -> its result
+RunTask = Callable[[int, int], Awaitable[object]]
 
 
 def measure_all(system: Cluster, load: Load, agents: int, size: int, seconds: float) -> Iterator[tuple[str, Result]]:
@@ -119,7 +120,8 @@ async def _jetstream_workers(stack: AsyncExitStack, urls: list[str]) -> RunTask:
         await message.ack()
 
     async def on_task(stream: JetStreamContext, message: Msg) -> None:
-        group.create_task(work(stream, message))  # the callbacks of a subscription run one after the other
+        # the callbacks of a subscription run one after the other
+        group.create_task(work(stream, message))
 
     async def on_result(message: Msg) -> None:
         number, value = json.loads(message.data)

@@ -32,7 +32,7 @@ SETTLED_S: Final = 2 * ARCHIVE_ROUND_S + 1
 WORDS: Final = (
     "translate", "summarize", "order", "invoice", "agent", "customer", "shipment", "refund", "approve", "reject", "document",
     "index", "result", "pending",
-)  # fmt: skip
+)
 
 
 def json_like(rng: random.Random) -> bytes:

@@ -48,10 +48,12 @@ from tests.support.server import ServerProcess
 
 HERE = Path(__file__).parent
 CASES = ((1, 1), (1, 256), (64, 1), (64, 16))  # connections x outstanding
-ID_CASES = ((1, 256), (64, 16))  # the same with an idempotency id in each message, as the clients of mq9 send it
+# the same with an idempotency id in each message, as the clients of mq9 send it
+ID_CASES = ((1, 256), (64, 16))
 MANY = 1000  # mailboxes of agents: each message goes to one of them
 PAIRS = (10, 500)  # of agents that talk at the same time
-PULLS = ((1, False), (8, False), (1, True), (8, True))  # consumers of one group; whether each message has its own ACK
+# consumers of one group; whether each message has its own ACK
+PULLS = ((1, False), (8, False), (1, True), (8, True))
 STREAM_CASES = ((1, 1), (1, 256), (64, 16))
 KEYS = 1000  # of a bucket
 BATCH = 100
@@ -184,7 +186,8 @@ class Load:
 
 def start_targets(stack: ExitStack, directory: Path) -> list[Target]:
     """Start the three servers; the stack stops them."""
-    mq9 = ServerProcess(directory / "mq9", embedding="none").start()  # no model is loaded beside the first measurements
+    # no model is loaded beside the first measurements
+    mq9 = ServerProcess(directory / "mq9", embedding="none").start()
     stack.callback(mq9.stop)
     found = [Target("mq9", mq9.port, mq9.raw(), is_mq9=True, pid=mq9.pid)]
     for name, interval in (("jetstream always", "always"), ("jetstream default", "2m")):
@@ -284,7 +287,8 @@ def _streams(load: Load, targets: list[Target], options: argparse.Namespace) -> 
                 arguments = ("send", target.port, subject, connections, outstanding, size, options.seconds, good, *header)
                 if re.search(options.cases, case):
                     yield case, target.name, _timed(load, target, *arguments, seconds=options.seconds)
-                if used_up:  # otherwise messages that still wait for the disk delay the next measurement
+                # otherwise messages that still wait for the disk delay the next measurement
+                if used_up:
                     target.drop(used_up)
     for case, name, result in _pulls(load, targets, options) if re.search(options.cases, "js pull") else ():
         yield case.replace("FETCH+ACK", "js pull"), name, result

@@ -60,7 +60,8 @@ def _write(cluster: Mq9Cluster, load: Load, boxes: list[Box], amount: int, size:
     messages = failures = 0
     part = boxes
     while messages * size < amount:
-        part = [*part[CONNECTIONS:], *part[:CONNECTIONS]]  # each connection has one mailbox in a run: take turns
+        # each connection has one mailbox in a run: take turns
+        part = [*part[CONNECTIONS:], *part[:CONNECTIONS]]
         placed = cluster.placed(part[:CONNECTIONS])
         ports = ",".join(str(box.ports["leader"]) for box in placed)
         subjects, good = cluster.send_arguments(placed)

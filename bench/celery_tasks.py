@@ -49,7 +49,8 @@ SYSTEMS: Final[dict[str, tuple[str, ...] | None]] = {  # the arguments of redis-
     "redis": (),
     "redis always": ("--appendonly", "yes", "--appendfsync", "always"),
 }
-KILLS: Final = (("worker", "early"), ("worker", "late"), ("broker", "early"), ("broker", "late"))  # what is killed; the ACKs
+# what is killed; the ACKs
+KILLS: Final = (("worker", "early"), ("worker", "late"), ("broker", "early"), ("broker", "late"))
 KILL_TASKS: Final = 40  # more than a worker reserves
 KILL_AFTER: Final = 4
 KILL_TASK_S: Final = 0.25

@@ -56,9 +56,11 @@ from bench.jetstream_cluster import JetStreamCluster
 from bench.mq9_cluster import Mq9Cluster
 from bench.systems import PLACES, Box, System, used_s, wait_for_rest
 
-SENDS: Final = ((1, 1, 1), (1, 256, 1), (64, 16, 1), (8, 1, 8), (64, 16, 8))  # connections, outstanding, mailboxes
+# connections, outstanding, mailboxes
+SENDS: Final = ((1, 1, 1), (1, 256, 1), (64, 16, 1), (8, 1, 8), (64, 16, 8))
 PULLS: Final = ((1, 1), (8, 1), (8, 8))  # consumers, mailboxes
-FILLED_READ: Final = 0.8  # mailboxes do not fill evenly, and a reader of the last mailbox alone would be slower
+# mailboxes do not fill evenly, and a reader of the last mailbox alone would be slower
+FILLED_READ: Final = 0.8
 TRIES: Final = 3  # a failed request makes a measurement invalid: it is repeated
 
 CLUSTERS: Final[dict[str, Callable[[Path, ExitStack], Cluster]]] = {
@@ -99,7 +101,8 @@ class Bench:
         self._load = load
         self.systems = systems
         self._options = options
-        self.idle = {system.name: self._idle(system) for system in systems}  # processor seconds a second at rest
+        # processor seconds a second at rest
+        self.idle = {system.name: self._idle(system) for system in systems}
         self.failures: list[str] = []
 
     def round(self) -> Iterator[tuple[str, str, Result]]:

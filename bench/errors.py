@@ -37,7 +37,7 @@ def flood(client: RawClient, pid: int, mailbox: str, count: int, code: str) -> f
                 b"NATS/1.0\r\nmq9-msg-id: flood%d\r\n\r\n" % number,
             )
             for number in numbers
-        ]))  # fmt: skip
+        ]))
         for _ in numbers:
             reply = client.next_frame().json()
             if reply.get("code", "") != code:

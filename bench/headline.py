@@ -50,7 +50,8 @@ class Sender:
     async def rate(self, url: str, at_once: int) -> float:
         if self._is_mq9:
             async with mq9.connect(url) as client:
-                return await self._repeat(lambda _: client.send("m.0", PAYLOAD), at_once)  # the client adds an id
+                # the client adds an id
+                return await self._repeat(lambda _: client.send("m.0", PAYLOAD), at_once)
         async with await nats.connect(url) as connection:
             publish, header = connection.jetstream().publish, JetStreamCluster.id_header
             return await self._repeat(lambda number: publish("load.m.0", PAYLOAD, headers={header: str(number)}), at_once)
@@ -79,7 +80,8 @@ def measure(ports: list[int], seconds: float, *, is_mq9: bool) -> Iterator[float
     for at_once in (1, AT_ONCE):
         yield mean(asyncio.run(sender.rate(url, at_once)) for url in urls)
     consume, name = (consume_mq9, "m.0") if is_mq9 else (consume_jetstream, "m")
-    count = min(CONSUMED_MAX, sender.count // BATCH * BATCH)  # nats-py would wait for the rest of a batch
+    # nats-py would wait for the rest of a batch
+    count = min(CONSUMED_MAX, sender.count // BATCH * BATCH)
     yield mean(count / asyncio.run(consume(url, name, f"group{run}", count)) for run, url in enumerate(urls))
     yield asyncio.run(measure_tasks(ports, [], RUNS * seconds, is_mq9=is_mq9))["rate"]
 

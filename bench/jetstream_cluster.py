@@ -60,7 +60,8 @@ class JetStreamCluster:
             config.write_text(CONFIG.format(name=name, folder=folder, host=HOST, port=port, routes=urls, sync=sync))
             self._servers[name] = NatsServer(folder, "-c", str(config)).start()
             stack.callback(self._servers[name].stop)
-            stack.callback(os.kill, self._servers[name].pid, signal.SIGKILL)  # a stop with 1,000 consumers takes long
+            # a stop with 1,000 consumers takes long
+            stack.callback(os.kill, self._servers[name].pid, signal.SIGKILL)
         self.drop(self.boxes(len(NODES)))  # it is ready when it can do this
 
     def pids(self) -> list[int]:

@@ -82,7 +82,8 @@ class Client:
 
     def __init__(self, load: Load, mailbox: bytes = b"") -> None:
         member = load.cluster.leader_of(mailbox) if mailbox and load.has_moved else next(load.members)
-        self._name = b"1%022x" % load.random.getrandbits(88)  # like generated ids, which get no identity row
+        # like generated ids, which get no identity row
+        self._name = b"1%022x" % load.random.getrandbits(88)
         self._requests, self._ids = itertools.count(), itertools.count(1)
         self._handlers: dict[bytes, Handler] = {}
         self.socket = Socket(load.cluster, member, self._on_data)

@@ -44,7 +44,7 @@ class Member:
         settings = Settings(
             node_id=name, meta="127.0.0.1:1", data_dir=str(directory / name), commit="inline", embedding="none", disk_reserve=0,
             max_mailbox_messages=10**8, max_mailbox_bytes=10**12,
-        )  # fmt: skip
+        )
         self.broker = FullBroker(settings, clock, self.loop, None, self._make_cluster, ClusterRouter(self.loop))
         self.clients = ConnectionManager(settings, clock, self.broker, cast("Any", self.loop), cast("Any", self), timing=Timing())
 
@@ -213,5 +213,5 @@ def _view(brokers: int, slots: int) -> meta.Delta:
             view.slots.add(
                 slot=slot, slots_before=slot - shard.start, slots_after=shard[-1] - slot, epoch=1, ver=1, primary=replicas[0],
                 replicas=replicas, isr=replicas,
-            )  # fmt: skip
+            )
     return view

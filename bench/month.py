@@ -108,7 +108,8 @@ class Load:
                 kind = CODES[reply["code"]].exception if reply.get("error") else None
                 if kind is None or issubclass(kind, (NotFound, AlreadyExists)):
                     del waiting[int(frame.subject.rpartition(b".")[2])]
-                elif not issubclass(kind, UnavailableError):  # which means that the cluster has no leader at the moment
+                elif not issubclass(kind, UnavailableError):
+                    # which means that the cluster has no leader at the moment
                     raise SystemExit(f"the broker rejects a request: {reply}")
 
     def _connect(self, number: int) -> None:

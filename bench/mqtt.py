@@ -37,7 +37,8 @@ WINDOW: Final = 100
 PAYLOAD: Final = b"x" * 256
 SILENCE_S: Final = 30.0  # after this time without a packet, the measurement fails
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
-ANSWERS: Final = {PUBREC: b"\x62\x02", PUBREL: b"\x70\x02"}  # PUBREL and PUBCOMP, without their packet id
+# PUBREL and PUBCOMP, without their packet id
+ANSWERS: Final = {PUBREC: b"\x62\x02", PUBREL: b"\x70\x02"}
 
 
 class Case(NamedTuple):
@@ -200,7 +201,8 @@ def measure_fleet(title: str, start: Callable[[], ServerProcess | mosquitto.Mosq
         crash_s = cpu_s(server.pid)
         for device in devices[::10]:
             device.socket.sendall(b"\xe0\0")  # DISCONNECT
-        _broadcast_ms(server.mqtt_port, server.pid, [], 5)  # the server closes the connections meanwhile
+        # the server closes the connections meanwhile
+        _broadcast_ms(server.mqtt_port, server.pid, [], 5)
         offline_ms = _broadcast_ms(server.mqtt_port, server.pid, [], 100)
         os.kill(server.pid, signal.SIGKILL)
     print(f"{title:10}publication: {offline_ms:.1f} ms offline, {online_ms:.1f} ms delivered; after the crash: {crash_s:.1f} s")

@@ -30,7 +30,8 @@ from mq9.nats import replies
 
 FACTORS: Final = (1, 2, 10)
 CAPACITY_PRODUCERS: Final = 6
-WARM_UP_S: Final = 3.0  # until the buffers of all sockets are full, this takes a part of the processor time
+# until the buffers of all sockets are full, this takes a part of the processor time
+WARM_UP_S: Final = 3.0
 REST_S: Final = 1.0
 PACE_S: Final = 0.02  # between two rounds of the producers
 PROBE_S: Final = 0.1  # between two messages of the other client

@@ -52,7 +52,8 @@ class Sampler:
 
     def _on_timer(self, _: int, frame: FrameType | None) -> None:
         now_s, main_s = time.monotonic(), time.thread_time() - self._thread_s
-        others_s = time.process_time() - self._process_s - main_s  # under load, the other threads of a broker only write
+        # under load, the other threads of a broker only write
+        others_s = time.process_time() - self._process_s - main_s
         os.write(self._fd, f"{now_s} {main_s} {part_of(frame)}\n{now_s} {others_s} {STORE}\n".encode())
         self._thread_s, self._process_s = time.thread_time(), time.process_time()
 

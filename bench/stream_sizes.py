@@ -90,7 +90,8 @@ def measure(target: Target, subjects: list[str], directory: Path) -> Iterator[tu
     """The rows of one column."""
 
     def cost(row: str, subject: str, body: dict[str, Any]) -> tuple[str, float]:
-        with RawClient(HOST, target.port, timeout_s=REPLY_S) as client:  # a batch leaves more replies
+        # a batch leaves more replies
+        with RawClient(HOST, target.port, timeout_s=REPLY_S) as client:
             client.connect()
             before_ms = used_ms(target.pid)
             reply = client.request(f"$JS.API.{subject}".encode(), json.dumps(body).encode() if body else b"").payload

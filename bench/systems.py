@@ -13,7 +13,8 @@ from bench.broker import LoadFailed, cpu_s
 from tests.support.raw import Closed, RawClient
 
 HOST: Final = "127.0.0.1"
-PLACES: Final = ("leader", "other")  # where the load connects: the node that leads what it uses, or another one
+# where the load connects: the node that leads what it uses, or another one
+PLACES: Final = ("leader", "other")
 REST_S: Final = 0.25  # one look at how busy a system is
 RESTS_MAX: Final = 40
 READY_S: Final = 60.0  # a cluster, or what is made in it, that is not ready by then will not be

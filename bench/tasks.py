@@ -32,7 +32,8 @@ from bench.hardware import print_hardware
 from tests.support.server import ServerProcess
 
 WORKERS: Final = 2
-TOGETHER: Final = 100  # tasks that one worker process handles at the same time, and requests of the caller
+# tasks that one worker process handles at the same time, and requests of the caller
+TOGETHER: Final = 100
 AT_ONCE: Final = 50  # tasks between `submit` and their result, in the second way
 QUEUE: Final = "bench"
 CELERY: Final = """\
@@ -157,7 +158,8 @@ def measure_celery(directory: Path, count: int, python: str) -> float:
     redis = ["redis-server", "--port", port, "--dir", str(directory), *durable]
     worker = [python, "-m", "celery", "-A", "jobs", "worker", "--concurrency", str(WORKERS)]
     with processes(redis), processes(worker, cwd=directory, env=environment):
-        return [_call_celery(python, each, directory, environment) for each in (10, count)][-1]  # first wait for the workers
+        # first wait for the workers
+        return [_call_celery(python, each, directory, environment) for each in (10, count)][-1]
 
 
 def _call_celery(python: str, count: int, directory: Path, environment: dict[str, str]) -> float:

@@ -37,10 +37,13 @@ from tests.support.server import ServerProcess, environment
 SENDS: Final = ((4, 16), (64, 16))  # connections x outstanding requests
 REST_S: Final = 5.0
 CONSUMERS: Final = (1, 8)
-COLUMNS: Final = {"leader": "two workers, its mailbox", "other": "two workers, forwarded"}  # by place
-SERVERS: Final = ((1, False), (2, True), (2, False), (4, True), (4, False))  # workers, and whether they keep their connections
+# by place
+COLUMNS: Final = {"leader": "two workers, its mailbox", "other": "two workers, forwarded"}
+# workers, and whether they keep their connections
+SERVERS: Final = ((1, False), (2, True), (2, False), (4, True), (4, False))
 AGENTS: Final = 20
-MOVED_S: Final = 16.0  # each agent has sent enough requests for a move by then, also on a slow machine
+# each agent has sent enough requests for a move by then, also on a slow machine
+MOVED_S: Final = 16.0
 
 
 class Place:

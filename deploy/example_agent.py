@@ -5,4 +5,5 @@ import mq9
 
 async def shout(text: str, task: mq9.RunningTask) -> str:
     """Converts a text to capital letters."""
-    return await task.step("upper", str.upper, text)  # stored, so a lost broker or worker does not repeat it
+    # stored, so a lost broker or worker does not repeat it
+    return await task.step("upper", str.upper, text)

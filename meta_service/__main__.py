@@ -18,7 +18,8 @@ from mq9.settings import host_port
 def run(settings: MetaSettings) -> int:
     """Run a meta node with these settings; return the exit code."""
     logs.configure(settings.log_level, settings.log_format)
-    faulthandler.enable()  # LMDB ends the process with a signal if a page is damaged while the node runs
+    # LMDB ends the process with a signal if a page is damaged while the node runs
+    faulthandler.enable()
     warn_if_remote(settings.data_dir)
     return program.run("mq9 meta", lambda: Server(settings, SystemClock()), ready_line)
 

@@ -44,7 +44,8 @@ class Admission:
         self._term = 0
         self._since_s = 0.0
         self.has_caught_up = False
-        self._last_index = 0  # the end of the leader's log when its first message of this term arrived
+        # the end of the leader's log when its first message of this term arrived
+        self._last_index = 0
         with disk.snapshot() as snapshot:
             self.is_pending = snapshot.get(NODE, MEMBER_KEY) is None
         if self.is_pending and not peers:

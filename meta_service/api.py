@@ -34,7 +34,8 @@ from mq9.v1 import raft_pb2 as pb
 log = logging.getLogger(__name__)
 
 COMMIT_TIMEOUT_S: Final = 5.0  # several elections; after this time there is no majority
-WATCH_PROGRESS_S: Final = 1.0  # a watcher gets a message at least this often, so that it can detect a dead connection
+# a watcher gets a message at least this often, so that it can detect a dead connection
+WATCH_PROGRESS_S: Final = 1.0
 
 T = TypeVar("T")
 
@@ -79,7 +80,7 @@ class Api:
             "Watch": self.watch, "GetView": self.get_view, "AlterIsr": self.alter_isr, "CommitOffsets": self.commit_offsets,
             "GetOffsets": self.get_offsets, "Admin": self.admin, "Status": self.status, "PlanHandOvers": self.plan_hand_overs,
             "ReportPositions": self.report_positions,
-        }  # fmt: skip
+        }
         handlers = {
             rpc.name: getattr(grpc, f"{rpc.kind}_rpc_method_handler")(methods[rpc.name], rpc.request.FromString, serialize)
             for rpc in RPCS.values()
@@ -139,7 +140,7 @@ class Api:
         return meta.RegisterReply(
             incarnation=result.incarnation, rev=result.rev,
             lease_ms=int(leases.lease_s * 1000), heartbeat_ms=int(leases.heartbeat_s * 1000),
-        )  # fmt: skip
+        )
 
     def _forget_removed(self) -> None:
         """Drop the heartbeats of brokers that the cluster does not have any more."""
@@ -156,8 +157,10 @@ class Api:
         self._sessions.on_heartbeat(request.node, request.incarnation, self._clock.monotonic_s(), request.lease_ms / 1000)
         self._sessions.balancer.cuts.on_heartbeat(request)
         if request.node not in brokers:
-            self._removed_rev = -1  # it is removed, or this node has not applied its registration yet: look again
-        elif not brokers[request.node].without_storage:  # many of them on one machine must not decide the time
+            # it is removed, or this node has not applied its registration yet: look again
+            self._removed_rev = -1
+        elif not brokers[request.node].without_storage:
+            # many of them on one machine must not decide the time
             self._time.on_heartbeat(request, [name for name, each in brokers.items() if not each.without_storage])
 
     async def leave(self, request: meta.LeaveRequest, context: grpc.aio.ServicerContext) -> meta.LeaveReply:
@@ -209,7 +212,8 @@ class Api:
             await self._abort(context, error("INVALID_REQUEST", reason="an admin request without an operation"))
         if op in {"balance", "reshape", "transfer", "learn", "rebuild"} and not self._sessions.is_leader:
             await self._redirect(context, self._engine.status().leader)
-        if op == "reshape" and self._cache.view.config.feature_level < SHARDS:  # older nodes could not apply the command
+        # older nodes could not apply the command
+        if op == "reshape" and self._cache.view.config.feature_level < SHARDS:
             refusal = meta.SlotResult(outcome=meta.REFUSED, text="not all brokers know shards yet")
             return meta.AdminReply(rev=self._cache.rev, result=refusal)
         if op in {"learn", "rebuild"} and self._engine.feature_level < STORED_VIEWS:
@@ -296,6 +300,6 @@ class Api:
                     seq=request.seq, term=self._engine.raft.term, rev=rev, changed_rev=self._cache.changed_rev,
                     renewed=self._has_session(request.node, request.incarnation),
                     time_ms=times.broker_ms, real_ms=times.real_ms, cut_from=self._sessions.balancer.cuts.of(request.node),
-                )  # fmt: skip
+                )
                 if self._is_closing:
                     return

@@ -51,7 +51,8 @@ class _Member:
     in_sync_since_s: float  # infinite while it is not
     restarts: int = 0  # since the last session that was stable
     asked_s: float = float("-inf")  # the last time that it asked for its plan
-    kept: frozenset[int] | None = None  # slots that it does not hand over now; None until it has asked
+    # slots that it does not hand over now; None until it has asked
+    kept: frozenset[int] | None = None
     is_full: bool = False  # its disk, when it asked
 
     @property
@@ -74,13 +75,16 @@ class _HandOver:
 class Balancer:
     """The plan of the leading meta node. A new leader begins with an empty one."""
 
-    kept_changes: int = 0  # rises when a broker names other slots that it keeps, and when its disk fills or has room again
+    # rises when a broker names other slots that it keeps, and when its disk fills or has room again
+    kept_changes: int = 0
     jobs: Jobs = field(default_factory=Jobs)
     cuts: Cuts = field(default_factory=Cuts)
     _members: dict[str, _Member] = field(default_factory=dict)
     _planned: dict[int, _HandOver] = field(default_factory=dict)
-    _failed_until_s: dict[int, float] = field(default_factory=dict)  # slots that were not handed over in time
-    _chosen_until_s: dict[tuple[int, int], float] = field(default_factory=dict)  # by first slot and epoch
+    # slots that were not handed over in time
+    _failed_until_s: dict[int, float] = field(default_factory=dict)
+    # by first slot and epoch
+    _chosen_until_s: dict[tuple[int, int], float] = field(default_factory=dict)
     _reshapes: dict[str, list[meta.Reshape]] = field(default_factory=dict)  # by leader
     _requested_until_s: float = float("-inf")
     _next_check_s: float = float("-inf")
@@ -236,7 +240,8 @@ class Balancer:
                 continue
             if self._can_hand_over(slot, now_s):
                 self._planned[slot.slot] = _HandOver(slot, to, is_required=False)
-            elif is_requested and now_s - self._members[slot.primary].since_s >= SILENT_S:  # it has had time to ask
+            elif is_requested and now_s - self._members[slot.primary].since_s >= SILENT_S:
+                # it has had time to ask
                 changes.append(meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to))
             else:
                 continue

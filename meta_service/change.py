@@ -28,7 +28,8 @@ class View:
     config: meta.ClusterConfig = field(default_factory=meta.ClusterConfig)
     brokers: dict[str, meta.Broker] = field(default_factory=dict)
     slots: dict[int, meta.Slot] = field(default_factory=dict)
-    marks: dict[int, meta.LogPosition] = field(default_factory=dict)  # each slot has committed up to here; watchers get none
+    # each slot has committed up to here; watchers get none
+    marks: dict[int, meta.LogPosition] = field(default_factory=dict)
 
     @property
     def is_bootstrapped(self) -> bool:
@@ -72,8 +73,10 @@ class Change:
         self.slots: dict[int, meta.Slot] = {}
         self.marks: dict[int, meta.LogPosition] = {}
         self.forgotten: list[str] = []  # names of removed brokers
-        self.compared: set[int] = set()  # slots whose new leader has the newest log of their replicas
-        self.learned: dict[int, meta.Slot] = {}  # slots whose earlier state is that in the view of a broker
+        # slots whose new leader has the newest log of their replicas
+        self.compared: set[int] = set()
+        # slots whose earlier state is that in the view of a broker
+        self.learned: dict[int, meta.Slot] = {}
         self.shortened: set[int] = set()  # slots whose new leader may lack committed entries
         self.may_lose_data = False  # new slots have no data, and an operator may give data up
 

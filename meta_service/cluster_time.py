@@ -27,7 +27,8 @@ log = logging.getLogger(__name__)
 SAMPLES: Final = 8  # of one clock; on a busy machine, some heartbeats arrive seconds late
 WRONG_MS: Final = 5000  # more than clocks that are synchronized ever differ
 UPDATE_S: Final = 0.25  # between two looks at all clocks
-REPORTS_S: Final = 30.0  # a cluster whose other brokers do not return by then uses the time of those that have
+# a cluster whose other brokers do not return by then uses the time of those that have
+REPORTS_S: Final = 30.0
 
 
 class Times(NamedTuple):
@@ -42,7 +43,8 @@ class _Broker:
     """What a broker has reported to this leader. Times are differences to the monotonic time of this node, in milliseconds."""
 
     clocks: deque[float] = field(default_factory=lambda: deque(maxlen=SAMPLES))
-    saved: float | None = None  # broker time in its first heartbeat, without the part in doubt; None: it knew none
+    # broker time in its first heartbeat, without the part in doubt; None: it knew none
+    saved: float | None = None
     guess: float = 0.0  # broker time as its clock suggests it
 
     @property
@@ -62,8 +64,10 @@ class ClusterTime:
     def on_role_changed(self) -> None:
         """Begin again: another node may have led meanwhile."""
         self._brokers: dict[str, _Broker] = {}
-        self._older: set[str] = set()  # brokers of a release that does not know the time of the cluster
-        self._steady: SystemClock | None = None  # continues the broker time, and follows small corrections of the real time
+        # brokers of a release that does not know the time of the cluster
+        self._older: set[str] = set()
+        # continues the broker time, and follows small corrections of the real time
+        self._steady: SystemClock | None = None
         self._is_settled = False  # whether later reports cannot change the broker time
         self._have_most_reported = False  # else one wrong clock could be the median
         self._first_s = self._update_s = self._clock.monotonic_s()

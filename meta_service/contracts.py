@@ -31,7 +31,7 @@ PYSYNCOBJ_INTERNALS: Final = {
         "setCurrentTerm", "setState",
     ),
     "replaced": ("connectedToAnyone", "doApplyCommand", "sendAppendEntries", "tryLogCompaction"),
-}  # fmt: skip
+}
 
 # Receives the result of a proposal, or None and the reason (FAIL_REASON).
 Done = Callable[[Any, int], None]
@@ -75,7 +75,8 @@ class Tuning:
     step_down_s: float = 1.0  # a leader stops leading if no majority has answered for this long
     log_entries_max: int = limits.META_LOG_ENTRIES_MAX
     log_entries_kept: int = limits.META_LOG_ENTRIES_KEPT
-    peer_wait_s: float = 10.0  # after its start, a node waits this long for peers that are off (comparison.py)
+    # after its start, a node waits this long for peers that are off (comparison.py)
+    peer_wait_s: float = 10.0
 
 
 class RaftBroken(Exception):

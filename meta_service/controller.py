@@ -25,8 +25,10 @@ from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import raft_pb2 as pb
 
-MOVES_PER_BROKER_MAX = 2  # to a broker, and the same number from it, at a time: copying uses the disk and network of clients
-FIRST_COPIES_PER_BROKER_MAX = 32  # the same for slots that wait for their second replica; a leader sends only a few at once
+# to a broker, and the same number from it, at a time: copying uses the disk and network of clients
+MOVES_PER_BROKER_MAX = 2
+# the same for slots that wait for their second replica; a leader sends only a few at once
+FIRST_COPIES_PER_BROKER_MAX = 32
 ASSIGNMENTS_PER_COMMAND_MAX = 512
 _NONE: Mapping[int, Target] = MappingProxyType({})
 
@@ -45,7 +47,7 @@ def plan(
         *_assign(_first_replicas(view, wanted)), *_end_moves(view), *_hand_over(view, wanted),
         *_start_moves(view, wanted, kept if wanted.is_optional else (), full=full, late=late),
         *_assign(_orders(view, wanted)),
-    ]  # fmt: skip
+    ]
 
 
 def _version(slot: meta.Slot) -> dict[str, int]:

@@ -12,14 +12,16 @@ from typing import Final
 from meta_service.change import View
 from mq9.v1 import meta_pb2 as meta
 
-PATIENCE_S: Final = 3.0  # after a change of the cuts, a shard that its leader cannot hand over stays so long
+# after a change of the cuts, a shard that its leader cannot hand over stays so long
+PATIENCE_S: Final = 3.0
 
 
 class Cuts:
     """What the leading meta node knows from the latest heartbeats. Callers pass the time."""
 
     def __init__(self) -> None:
-        self._lost: dict[str, tuple[int, frozenset[str]]] = {}  # broker -> its incarnation, and the brokers that it has lost
+        # broker -> its incarnation, and the brokers that it has lost
+        self._lost: dict[str, tuple[int, frozenset[str]]] = {}
         self._cuts: dict[str, set[str]] = {}  # only brokers that have one
         self._changed_s = -math.inf
 

@@ -56,7 +56,8 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE
 log = logging.getLogger(__name__)
 
 JOURNAL, NODE, CONFIG, BROKERS, SLOTS, OFFSETS, CLIENTS = range(len(TABLE_NAMES))
-STATE_TABLES = (CONFIG, BROKERS, SLOTS, OFFSETS, CLIENTS)  # snapshots contain the numbers: append, never renumber
+# snapshots contain the numbers: append, never renumber
+STATE_TABLES = (CONFIG, BROKERS, SLOTS, OFFSETS, CLIENTS)
 DAMAGED_FOLDER = "damaged"
 
 
@@ -71,7 +72,8 @@ class Disk:
         self._damage: Mq9Error | None = None  # that a reader has found
         self.commits = 0  # since the start
         self.commit_s = 0.0  # duration of the last commit
-        self.was_damaged = (directory / DAMAGED_FOLDER).exists()  # then an empty disk does not mean a new cluster
+        # then an empty disk does not mean a new cluster
+        self.was_damaged = (directory / DAMAGED_FOLDER).exists()
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._lock = _lock(directory / META_NODE_LOCK_FILE)
         try:
@@ -98,7 +100,8 @@ class Disk:
             tables, digest = read_tables(self._path)
             check_commits(self.directory, digest.commits)
             return tables, digest
-        if any((self.directory / name).exists() for name in (COMMITS_FILE, LMDB_LOCK_FILE)):  # they are created after it
+        # they are created after it
+        if any((self.directory / name).exists() for name in (COMMITS_FILE, LMDB_LOCK_FILE)):
             raise damage(f"{DATA_FILE} is missing")
         return [{} for _ in TABLE_NAMES], Digest()
 
@@ -123,12 +126,14 @@ class Disk:
             shutil.rmtree(folder, ignore_errors=True)
             if not self._path.exists():
                 raise
-            log.warning("%s cannot be written again, so the node uses it as it is: %s", self._path, failure)  # a full disk
+            # a full disk
+            log.warning("%s cannot be written again, so the node uses it as it is: %s", self._path, failure)
             return
         if self._sync:
             _sync_paths(folder / DATA_FILE, folder)
         (folder / DATA_FILE).rename(self._path)
-        (self.directory / LMDB_LOCK_FILE).unlink(missing_ok=True)  # a backup that still reads the old file keeps it in use
+        # a backup that still reads the old file keeps it in use
+        (self.directory / LMDB_LOCK_FILE).unlink(missing_ok=True)
         (folder / LMDB_LOCK_FILE).unlink()
         folder.rmdir()
         if self._sync:
@@ -175,11 +180,13 @@ class Disk:
         try:
             with self.write().cursor(db=self._tables[table]) as cursor:
                 cursor.set_range(start)
-                while cursor.key() and (stop is None or cursor.key() < stop):  # the key is empty after the last row
+                # the key is empty after the last row
+                while cursor.key() and (stop is None or cursor.key() < stop):
                     self._digest.sums[table] -= weight(cursor.value())
                     cursor.delete()
                     count += 1
-        except (lmdb.Error, SystemError) as failure:  # cursor.delete raises the second one beside a damaged page
+        except (lmdb.Error, SystemError) as failure:
+            # cursor.delete raises the second one beside a damaged page
             raise self._failed(failure) from failure
         return count
 
@@ -205,7 +212,9 @@ class Disk:
             txn.put(DIGEST_KEY, self._digest.row(), db=self._tables[DIGEST_TABLE])
             txn.commit()
             if sys.platform == "darwin" and self._sync:
-                self._env.sync(True)  # LMDB writes the page that makes the transaction valid without F_FULLFSYNC (mq9/disk.py)
+                # LMDB writes the page that makes the transaction valid without F_FULLFSYNC
+                # (mq9/disk.py)
+                self._env.sync(True)
             self._file = self._path.stat()
             self._count_commits()
         except (OSError, lmdb.Error) as failure:
@@ -312,7 +321,8 @@ def set_aside(directory: Path) -> Path:
         parent.mkdir(mode=0o700, exist_ok=True)
         folder = Path(tempfile.mkdtemp(dir=parent, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())))
         _sync_paths(parent, directory)
-        for name in (DATA_FILE, COMMITS_FILE, LMDB_LOCK_FILE):  # after a crash in between, the data file counts as missing
+        # after a crash in between, the data file counts as missing
+        for name in (DATA_FILE, COMMITS_FILE, LMDB_LOCK_FILE):
             with suppress(FileNotFoundError):
                 (directory / name).rename(folder / name)
             _sync_paths(folder, directory)

@@ -40,7 +40,8 @@ class Planner:
         self.targets = Targets()
         self._plan = ShardPlan()
         self._late_splits = LateSplits(self._plan)
-        self._settled: tuple[int, int] | None = None  # the state for which the controller has planned nothing
+        # the state for which the controller has planned nothing
+        self._settled: tuple[int, int] | None = None
 
     def has_work(self, rev: int) -> bool:
         """Whether the controller must read the view, whose last change has this revision."""
@@ -124,9 +125,11 @@ class Duties:
             self._propose(pb.MetaCommand(raise_level=command))
 
     def _place_shards(self, group: TaskGroup) -> None:
-        if self._in_flight or self._is_computing:  # the view does not show the results of commands in flight yet
+        # the view does not show the results of commands in flight yet
+        if self._in_flight or self._is_computing:
             return
-        if self._planner.balancer is not self._sessions.balancer:  # another node has led meanwhile, with its own plan
+        # another node has led meanwhile, with its own plan
+        if self._planner.balancer is not self._sessions.balancer:
             self._planner = Planner(self._sessions.balancer)
         view, rev = self._cache.view, self._cache.changed_rev
         if self._planner.has_work(rev) and not self._planner.targets.is_current(view):

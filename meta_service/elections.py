@@ -19,7 +19,8 @@ from mq9.v1 import raft_pb2 as pb
 
 # All meta nodes must decide in the same way, so other times need a new feature level.
 COMPARE_WAIT_MS: Final = 2000  # for the last replicas of a slot: brokers often start together
-COMPARE_ALONE_WAIT_MS: Final = 15_000  # the same if the reports cannot prove that nothing is lost; a broker restarts in this time
+# the same if the reports cannot prove that nothing is lost; a broker restarts in this time
+COMPARE_ALONE_WAIT_MS: Final = 15_000
 _WAITS_MS: Final = (0, COMPARE_WAIT_MS, COMPARE_ALONE_WAIT_MS)
 
 
@@ -115,6 +116,7 @@ def _elect(change: Change, slot: meta.Slot, result: pb.CommandResult) -> None:
         change.marks[slot.slot] = meta.LogPosition()
     slot.eligible[:] = [name for name in holders(slot) if name not in isr and name not in lacking]
     slot.isr[:] = isr
-    slot.epoch = max(slot.epoch, newest[0])  # the meta service itself may have been restored to an older state
+    # the meta service itself may have been restored to an older state
+    slot.epoch = max(slot.epoch, newest[0])
     start_epoch_by_data(change, slot, isr[0])
     change.compared.add(slot.slot)

@@ -115,7 +115,8 @@ class Engine:
         self.failure: BaseException | None = None
         self.proposals = 0  # since the start
         self._run_id = 1 + secrets.randbits(63)  # see mq9/meta/versions.py
-        self._peer_levels = dict.fromkeys(options.peers, 0)  # the feature levels that the peers have announced
+        # the feature levels that the peers have announced
+        self._peer_levels = dict.fromkeys(options.peers, 0)
         self.disk = Disk(options.directory, sync=options.sync)
         try:
             self.state = State(self.disk, events.on_change)
@@ -132,7 +133,8 @@ class Engine:
         self._pending: set[Future[Any]] = {self._port}
         self._stop_requested = asyncio.Event()
         self._is_turn_scheduled = False
-        self._timer: asyncio.TimerHandle | None = None  # for the next turn, unless a message or a proposal comes first
+        # for the next turn, unless a message or a proposal comes first
+        self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._was_leader = False
         self._is_bootstrapping = False
@@ -204,7 +206,7 @@ class Engine:
             last_index=raft.journal.last_index, connected=raft.connected,
             cluster_id=self.state.view.config.cluster_id, fsyncs=self.disk.commits,
             feature_level=FEATURE_LEVEL, peer_levels=self._peer_levels, release=__version__,
-        )  # fmt: skip
+        )
 
     def _submit(self, request: Callable[[Future[Any]], None]) -> Future[Any]:
         """Run a request to the leader on the Raft thread. The future is in `_pending` first: either the loop
@@ -238,7 +240,8 @@ class Engine:
                 self._loop = runner.get_loop()
                 runner.run(self._main())
         finally:
-            for future in list(self._pending):  # requests that the loop did not process, or whose turn failed
+            # requests that the loop did not process, or whose turn failed
+            for future in list(self._pending):
                 _fail(future, self._stopped_error())
 
     async def _main(self) -> None:
@@ -426,7 +429,7 @@ class Engine:
         found = pb.Found(
             cluster_id=secrets.token_bytes(16), slots=defaults.slots,
             replication_factor=defaults.replication_factor, min_in_sync=defaults.min_in_sync,
-        )  # fmt: skip
+        )
 
         def done(_: Future[pb.CommandResult]) -> None:
             self._is_bootstrapping = False

@@ -34,7 +34,8 @@ def next_step(view: View, settings: MetaSettings) -> meta.Configure | None:
         return None
     config, slots = view.config, view.slots.values()
     replicas, in_sync = settings.replication_factor, settings.min_in_sync
-    if not any(slot.replicas for slot in slots):  # no data yet: the cluster may wait for more brokers than it will get
+    # no data yet: the cluster may wait for more brokers than it will get
+    if not any(slot.replicas for slot in slots):
         is_same = (config.replication_factor, config.min_in_sync) == (replicas, in_sync)
         return None if is_same else meta.Configure(replication_factor=replicas, min_in_sync=in_sync)
     brokers = len(places_of(broker for broker in view.brokers.values() if broker.state != meta.FENCED))

@@ -25,8 +25,11 @@ log = logging.getLogger(__name__)
 # The first byte of every row. To change the format of rows, add a version, read old rows in `unseal` for at least
 # one release, and keep a fixture with old rows in tests/meta.
 ROW_VERSION: Final = 1
-MARK_VERSION: Final = 2  # the same format; makes releases before 0.6 reject the data (docs/design/deployment.md#data-formats)
-LEVEL_KEY: Final = b"level"  # node: the feature level of the cluster in one byte, from MARKED_DATA on
+# the same format; makes releases before 0.6 reject the data
+# (docs/design/deployment.md#data-formats)
+MARK_VERSION: Final = 2
+# node: the feature level of the cluster in one byte, from MARKED_DATA on
+LEVEL_KEY: Final = b"level"
 _SEAL = struct.Struct(">BI")
 
 TABLE_NAMES: Final = (b"journal", b"node", b"config", b"brokers", b"slots", b"offsets", b"clients")

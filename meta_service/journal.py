@@ -39,7 +39,8 @@ class LmdbJournal(Journal):  # type: ignore[misc]  # PySyncObj is published with
         entry then."""
         self._disk = disk
         self._before_flush = before_flush
-        self.is_dirty = False  # there are changes on which other nodes may rely, and which are not durable yet
+        # there are changes on which other nodes may rely, and which are not durable yet
+        self.is_dirty = False
         with disk.snapshot() as snapshot:
             self._entries: list[Entry] = [unpack_entry(key, value) for key, value in snapshot.rows(JOURNAL)]
             hard = snapshot.get(NODE, HARD_STATE_KEY)

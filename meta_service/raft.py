@@ -51,7 +51,8 @@ from mq9.errors import error
 log = logging.getLogger(__name__)
 
 REGULAR: Final = bytes([_COMMAND_TYPE.REGULAR])
-SKIPPED_TERMS: Final = 1000  # far more than the terms that a node can have forgotten: each needs an election by a majority
+# far more than the terms that a node can have forgotten: each needs an election by a majority
+SKIPPED_TERMS: Final = 1000
 
 
 class _Wire(Transport):  # type: ignore[misc]  # PySyncObj is published without types
@@ -77,7 +78,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         self._peers = {name: Node(name) for name in peers}
         self._proposals: deque[tuple[bytes, Done, bool]] = deque()
         self._quiet_index = 0  # the last entry whose commit the peers need not learn at once
-        self._replies: list[tuple[Node, Message]] = []  # they promise entries that are not on disk yet
+        # they promise entries that are not on disk yet
+        self._replies: list[tuple[Node, Message]] = []
         self._votes: set[str] = set()
         self._pre_votes: set[str] = set()
         self._pre_vote_term = 0  # the term for which this node requested pre-votes
@@ -94,14 +96,17 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
     def _conf(self) -> SyncObjConf:
         return SyncObjConf(
             autoTick=False,
-            appendEntriesUseBatch=True,  # otherwise PySyncObj opens a pipe and sends one entry per frame
+            # otherwise PySyncObj opens a pipe and sends one entry per frame
+            appendEntriesUseBatch=True,
             appendEntriesPeriod=self._tuning.heartbeat_s,
             raftMinTimeout=self._tuning.election_min_s,
             raftMaxTimeout=self._tuning.election_max_s,
             leaderFallbackTimeout=self._tuning.step_down_s,
-            connectionTimeout=3600,  # for PySyncObj's own transport; it must only be larger than the other timeouts
+            # for PySyncObj's own transport; it must only be larger than the other timeouts
+            connectionTimeout=3600,
             commandsWaitLeader=False,
-            dynamicMembershipChange=False,  # PySyncObj does not prevent two changes at once, so the members are fixed
+            # PySyncObj does not prevent two changes at once, so the members are fixed
+            dynamicMembershipChange=False,
             journalFile=None,
             fullDumpFile=None,
             useFork=False,
@@ -227,7 +232,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             committed += 1
         has_progress = bool(self._SyncObj__raftCommitIndex != committed or self.journal.last_index != last)
         if has_progress:
-            self._SyncObj__newAppendEntriesTime = 0  # the next tick sends the commit index to the peers
+            # the next tick sends the commit index to the peers
+            self._SyncObj__newAppendEntriesTime = 0
         return has_progress and self.is_leader
 
     def rest_s(self) -> float | None:
@@ -242,7 +248,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         if self.is_leader or self.admission.has_caught_up:
             self.comparison.end()
         elif not self.admission.is_pending and self.comparison.end_if_due(monotonic()):
-            self._enter_term(self.term + SKIPPED_TERMS)  # an absent peer may have entries of the next terms
+            # an absent peer may have entries of the next terms
+            self._enter_term(self.term + SKIPPED_TERMS)
 
     def _enter_term(self, term: int) -> None:
         """Become a follower without a leader in a later term."""
@@ -287,7 +294,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
         is_large = self.journal.bytes >= limits.META_LOG_BYTES_MAX
         if len(self.journal) < self._tuning.log_entries_max and not is_large:
             return
-        applied = self._SyncObj__raftLastApplied  # that of the state machine, or 1 if it has applied nothing yet
+        # that of the state machine, or 1 if it has applied nothing yet
+        applied = self._SyncObj__raftLastApplied
         kept = 1 if is_large else self._tuning.log_entries_kept
         position = max(applied - kept, self.journal.first_index) - self.journal.first_index
         if self.journal.term_at(applied) is None:
@@ -409,7 +417,8 @@ class RaftNode(SyncObj):  # type: ignore[misc]  # PySyncObj is published without
             return
         self._follow(node, message)
         if message["last_index"] < self._SyncObj__raftCommitIndex and message["term"] > self.progress.committed.term:
-            self._check_not_committed(message["last_index"] + 1)  # a leader has all committed entries of earlier terms
+            # a leader has all committed entries of earlier terms
+            self._check_not_committed(message["last_index"] + 1)
         if "serialized" in message:
             self._on_snapshot_chunk(node, message)
             return

@@ -41,7 +41,7 @@ def reshape(change: Change, op: meta.Reshape) -> pb.CommandResult:
         change.slots[shard.start] = meta.Slot(
             slot=shard.start, slots_after=len(shard) - 1, origin=origin, origin_epoch=origin_epoch, epoch=origin_epoch + 1,
             ver=ver, mod_rev=change.rev, primary=first.primary, replicas=first.replicas, isr=first.isr,
-        )  # fmt: skip
+        )
         change.stamp(change.slots[shard.start].used)
         change.marks[shard.start] = meta.LogPosition(epoch=origin_epoch)
     return pb.CommandResult(outcome=meta.OK)

@@ -116,7 +116,7 @@ def register(change: Change, op: meta.RegisterRequest) -> pb.CommandResult:
         id=op.node, incarnation=config.last_incarnation, disk_id=op.disk_id, peer_address=op.peer_address,
         client_address=op.client_address, zone=op.zone, weight=op.weight or WEIGHT_DEFAULT, mod_rev=change.rev,
         drain=is_draining, state=meta.DRAINING if is_draining else meta.ALIVE, feature_level=op.feature_level,
-    )  # fmt: skip
+    )
     _raise_feature_level(change)
     change.stamp(change.brokers[op.node].registered)
     if before is not None:
@@ -173,7 +173,7 @@ def _register_without_storage(change: Change, op: meta.RegisterRequest) -> pb.Co
     change.brokers[op.node] = meta.Broker(
         id=op.node, incarnation=incarnation, peer_address=op.peer_address, client_address=op.client_address, zone=op.zone,
         mod_rev=change.rev, state=meta.ALIVE, feature_level=op.feature_level, without_storage=True, tls_name=op.tls_name,
-    )  # fmt: skip
+    )
     _raise_feature_level(change)
     return pb.CommandResult(outcome=meta.OK, incarnation=incarnation)
 
@@ -219,7 +219,8 @@ def _rejoin(change: Change, number: int, node: str, lost_disk: bytes) -> None:
     With `lost_disk`, the loss is certain.
     """
     slot = change.peek_slot(number)
-    if _has_one_replica(slot) and lost_disk in {b"", DAMAGED_DISK}:  # such a broker starts only if an operator accepts the loss
+    # such a broker starts only if an operator accepts the loss
+    if _has_one_replica(slot) and lost_disk in {b"", DAMAGED_DISK}:
         start_epoch_by_data(change, change.slot(number), node)
         return
     if slot.primary == node or (slot.primary and not change.is_serving(slot.primary)):
@@ -243,7 +244,8 @@ def _rejoin_with_data(change: Change, number: int, node: str) -> None:
     """Below VERIFIED_REPLICAS. The broker restarted with the same disk: it stays in sync, but an epoch in which it led ends."""
     slot = change.peek_slot(number)
     if slot.primary and slot.primary != node and change.is_serving(slot.primary):
-        change.slot(number)  # a new version makes the leader forget what the old process had acknowledged
+        # a new version makes the leader forget what the old process had acknowledged
+        change.slot(number)
         return
     others = _candidates(change, slot, avoid=node)
     after = change.slot(number)
@@ -366,7 +368,8 @@ def assign(change: Change, op: pb.Assign) -> pb.CommandResult:
     for each in op.assignments:
         slot = change.slot_at(each.slot, each.epoch, each.ver)
         if slot.replicas and sorted(slot.replicas) == sorted(each.replicas) and change.has_feature(SHARDS):
-            slot.replicas[:] = each.replicas  # only the order changes: the first should lead (docs/design/cluster.md#placement)
+            # only the order changes: the first should lead (docs/design/cluster.md#placement)
+            slot.replicas[:] = each.replicas
             continue
         if slot.replicas or not each.replicas or len(set(each.replicas)) != len(each.replicas):
             raise Refused(meta.REFUSED, f"slot {each.slot} has replicas, or the command names no replica, or one twice")

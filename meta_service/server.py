@@ -177,7 +177,7 @@ def _engine_options(
         barrier_s=settings.barrier_s,
         disk_reserve_bytes=settings.disk_reserve,
         defaults=ClusterDefaults(settings.slots, settings.replication_factor, settings.min_in_sync),
-    )  # fmt: skip
+    )
 
 
 class _TokenCheck(grpc.aio.ServerInterceptor):  # type: ignore[misc]  # grpc is published without types

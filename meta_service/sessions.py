@@ -27,9 +27,11 @@ from meta_service.balancer import Balancer
 from mq9.limits import CLOCK_RATES
 from mq9.v1 import meta_pb2 as meta
 
-REPORTERS_MIN: Final = 2  # brokers that must have lost the connection; all others, if there are fewer
+# brokers that must have lost the connection; all others, if there are fewer
+REPORTERS_MIN: Final = 2
 SILENT_HEARTBEATS: Final = 2  # missing heartbeats before the leader believes the reports
-PREPARE_MS: Final = 500  # it believes them half a heartbeat earlier if the lease ends in this time, which a new leader needs
+# it believes them half a heartbeat earlier if the lease ends in this time, which a new leader needs
+PREPARE_MS: Final = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +64,8 @@ class Sessions:
         self._checked_s: float | None = None
         self._proven_s = float("-inf")  # when the newest committed barrier was proposed
         self.balancer = Balancer()
-        self._reports: dict[tuple[str, int], dict[str, float]] = {}  # suspect and its incarnation -> reporter -> time
+        # suspect and its incarnation -> reporter -> time
+        self._reports: dict[tuple[str, int], dict[str, float]] = {}
 
     def on_barrier(self, proposed_s: float, now_s: float) -> None:
         """This node led at `proposed_s`, and all renewals by other leaders happened before `now_s`."""
@@ -118,7 +121,8 @@ class Sessions:
             hold_ms = self.hold_ms(name, now_s)
             missing = SILENT_HEARTBEATS - 0.5 if hold_ms <= PREPARE_MS else SILENT_HEARTBEATS
             if silence_s >= missing * self.leases.heartbeat_s:
-                del self._reports[name, incarnation]  # once is enough: the end of the session has the same effect
+                # once is enough: the end of the session has the same effect
+                del self._reports[name, incarnation]
                 suspects.append((suspect, hold_ms))
         return suspects
 

@@ -110,7 +110,7 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
         f"the Raft port on {settings.raft_host} needs --secret or --tls-cert": (
             bool(settings.secret or settings.tls_cert) or is_local(settings.raft_host)
         ),
-    })  # fmt: skip
+    })
     parse_members(settings)
     return settings
 
@@ -147,7 +147,7 @@ def parse_members(settings: MetaSettings) -> dict[str, Member]:
     require({
         f"--members does not name this node, {settings.node}": settings.node in members,
         f"--members names {len(members)} nodes; it must be 1, 3 or 5": len(members) in {1, 3, 5},
-    })  # fmt: skip
+    })
     return members
 
 

@@ -13,7 +13,8 @@ from mq9.meta.shard_plan import ShardPlan, Target
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 
-FREED_PART_MIN: Final = 1 / 8  # of a planned shard: fewer slots between two kept ones are not worth a shard
+# of a planned shard: fewer slots between two kept ones are not worth a shard
+FREED_PART_MIN: Final = 1 / 8
 
 
 def reshapes(view: View, plan: ShardPlan, kept: Container[int]) -> Iterator[meta.Reshape]:

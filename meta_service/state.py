@@ -34,7 +34,8 @@ from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-COMMAND_VERSION = 3  # the newest that this release knows; MetaCommand in raft.proto describes the versions
+# the newest that this release knows; MetaCommand in raft.proto describes the versions
+COMMAND_VERSION = 3
 CONFIG_KEY = b"config"
 MARK_PREFIX = b"mark"  # CONFIG: with the number of a slot
 
@@ -45,7 +46,7 @@ RULES: dict[str, Callable[[Change, Any], pb.CommandResult]] = {
     "unclean_elect": rules.unclean_elect, "configure": rules.configure, "elect": rules.elect,
     "depose": rules.demote, "positions": elections.report, "reshape": reshaping.reshape,
     "learn": learning.learn, "rebuild": learning.rebuild, "raise_level": rules.raise_level,
-}  # fmt: skip  # by the name of the operation in MetaCommand; a rule gets the message of the operation
+}  # by the name of the operation in MetaCommand; a rule gets the message of the operation
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +134,8 @@ class State:
         result = self._previous_result(parsed)
         if result is None:
             result = self._run(index, parsed)
-            if result.outcome == meta.OK:  # a rejected command changed nothing, and may succeed when it is repeated
+            # a rejected command changed nothing, and may succeed when it is repeated
+            if result.outcome == meta.OK:
                 self._remember(parsed, result)
         return result
 
@@ -160,7 +162,8 @@ class State:
             check(change)
         except Refused as refused:
             return pb.CommandResult(outcome=refused.outcome, text=str(refused))
-        except Exception:  # a rule fails in the same way on every node, and the entry must not stop all of them
+        except Exception:
+            # a rule fails in the same way on every node, and the entry must not stop all of them
             log.exception("entry %d (%s) broke a rule; it changes nothing", change.rev, op)
             return pb.CommandResult(outcome=meta.REFUSED, text=f"{op} failed; the log of the meta service has the reason")
         if change.has_feature(DROPPED_OFFSETS):

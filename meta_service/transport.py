@@ -49,9 +49,11 @@ from mq9.v1 import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-RECONNECT_S = (0.05, 0.3)  # a node waits for a random time in this range after a connection failed or ended
+# a node waits for a random time in this range after a connection failed or ended
+RECONNECT_S = (0.05, 0.3)
 CONNECT_TIMEOUT_S = 1.0
-USER_TIMEOUT_MS = 1500  # unacknowledged bytes end a connection after this time: reconnecting is faster than TCP's backoff
+# unacknowledged bytes end a connection after this time: reconnecting is faster than TCP's backoff
+USER_TIMEOUT_MS = 1500
 
 Address = tuple[str, int]
 
@@ -105,9 +107,11 @@ class Transport:
         self._events = events
         self._out: dict[str, tuple[asyncio.StreamWriter, Seal]] = {}
         self._in: dict[str, asyncio.StreamWriter] = {}
-        self._hellos: list[anyio.CancelScope] = []  # of accepted connections that are not authenticated; oldest first
+        # of accepted connections that are not authenticated; oldest first
+        self._hellos: list[anyio.CancelScope] = []
         self._rejections = Rejections()
-        self.rejected = 0  # connections that failed to authenticate, or sent something that no meta node sends
+        # connections that failed to authenticate, or sent something that no meta node sends
+        self.rejected = 0
         self.dropped = 0  # frames for peers that did not read
 
     async def run(self, host: str, port: int, *, task_status: TaskStatus[int]) -> None:
@@ -171,7 +175,8 @@ class Transport:
             log.info("connected to %s", peer)
             self._rejections.forget(peer)
             self._events.on_connected(peer)
-            await reader.read(1)  # the peer sends nothing here, so this returns when the connection ends
+            # the peer sends nothing here, so this returns when the connection ends
+            await reader.read(1)
         finally:
             writer.transport.abort()
             if self._out.pop(peer, None) is not None:
@@ -188,7 +193,7 @@ class Transport:
             nonce=secrets.token_bytes(NONCE_BYTES), blank=info.is_blank, cluster_id=info.cluster_id,
             feature_level=info.feature_level, term=term, last_term=last.term, last_index=last.entry,
             commit_term=committed.term, commit_index=committed.entry,
-        )  # fmt: skip
+        )
         hello.mac = hello_mac(identity.secret, challenge.nonce, hello)
         _write_hello(writer, hello)
         welcome = pb.Welcome.FromString(await _read_hello(reader))
@@ -203,7 +208,8 @@ class Transport:
         try:
             _set_socket_options(writer)
             peer, seal = await self._greet(reader, writer)
-            while self._in.get(peer) is writer:  # frames of an old connection must not arrive after those of a new one
+            # frames of an old connection must not arrive after those of a new one
+            while self._in.get(peer) is writer:
                 length = frame_length(await reader.readexactly(LENGTH.size))
                 self._events.on_message(peer, decode(seal.unwrap(await reader.readexactly(length))))
         except (OSError, TimeoutError, asyncio.IncompleteReadError):
@@ -235,7 +241,8 @@ class Transport:
         self._check_hello(hello, nonce, writer)
         previous = self._in.get(hello.sender)
         if previous is not None:
-            previous.transport.abort()  # the peer opens a connection only after it has closed the previous one
+            # the peer opens a connection only after it has closed the previous one
+            previous.transport.abort()
         self._in[hello.sender] = writer
         _write_hello(writer, pb.Welcome(version=VERSION, mac=welcome_mac(self._identity.secret, nonce, hello)))
         return hello.sender, Seal(frame_key(self._identity.secret, nonce, hello))

@@ -77,7 +77,8 @@ def write_table(folder: Path, vocabulary: list[tuple[str, float]], table: Any) -
     spec = importlib.util.spec_from_file_location("unigram", FOLDER.parent / "broker_node" / "registry" / "unigram.py")
     assert spec is not None
     assert spec.loader is not None
-    unigram = importlib.util.module_from_spec(spec)  # `import mq9` needs packages that an isolated build does not have
+    # `import mq9` needs packages that an isolated build does not have
+    unigram = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(unigram)
     rows = np.array([row for row in range(len(vocabulary)) if row > UNKNOWN and row != MASK])
     pieces = np.array([unigram.hashes(unigram.code_points(vocabulary[row][0]), len(vocabulary[row][0]))[0] for row in rows])

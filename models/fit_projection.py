@@ -20,7 +20,8 @@ BATCH = 512
 RIDGE = 3.0
 NOISE = 0.005  # added to each number of a vector, because translations differ
 TEMPERATURE = 0.05
-CONTRAST = 0.15  # share of the loss that separates a text from the others of the batch; the rest is the cosine
+# share of the loss that separates a text from the others of the batch; the rest is the cosine
+CONTRAST = 0.15
 RATE = 1e-3
 DECAY = 0.01
 
@@ -37,7 +38,8 @@ def gradients(weights: dict[str, Any], source: Any, target: Any) -> dict[str, An
     lengths = np.linalg.norm(mapped, axis=1, keepdims=True) + 1e-6
     unit = mapped / lengths
     logits = unit @ target.T / TEMPERATURE
-    logits[(target @ target.T > 0.95) & ~np.eye(len(target), dtype=bool)] = -99  # the same text twice
+    # the same text twice
+    logits[(target @ target.T > 0.95) & ~np.eye(len(target), dtype=bool)] = -99
     shares = np.exp(logits - logits.max(axis=1, keepdims=True))
     shares /= shares.sum(axis=1, keepdims=True)
     by_unit = (

@@ -6,7 +6,8 @@ from pathlib import Path
 from setuptools import setup
 from setuptools.command.build_py import build_py
 
-sys.path.insert(0, str(Path(__file__).parent))  # an isolated build does not import from the folder of this file
+# an isolated build does not import from the folder of this file
+sys.path.insert(0, str(Path(__file__).parent))
 from build_model import build
 
 

@@ -17,7 +17,8 @@ from mq9.errors import error
 from mq9.file_systems import own_entries
 
 MANIFEST: Final = "backup.json"
-STATUS: Final = "status.json"  # the job of the Helm chart writes it beside the parts, and lists the brokers in it
+# the job of the Helm chart writes it beside the parts, and lists the brokers in it
+STATUS: Final = "status.json"
 
 
 class File(msgspec.Struct):

@@ -21,7 +21,8 @@ class EndWarnings:
     """The warnings of one process. Its servers call `check` often, which also loads new files without new connections."""
 
     def __init__(self, *certificates: Renewed[Any]) -> None:
-        self._known: dict[Renewed[Any], tuple[Contents, float]] = {}  # what was examined, and when the next examination is due
+        # what was examined, and when the next examination is due
+        self._known: dict[Renewed[Any], tuple[Contents, float]] = {}
         self._certificates = certificates
 
     def check(self) -> None:

@@ -19,7 +19,8 @@ import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
-SMALL_MS: Final = 1000  # broker time follows smaller differences; nobody notices if something expires a second early
+# broker time follows smaller differences; nobody notices if something expires a second early
+SMALL_MS: Final = 1000
 STEP_SHARE: Final = 0.01  # how much slower or faster broker time runs while it follows
 
 
@@ -65,7 +66,8 @@ def since_boot_s() -> float:
     if sys.platform == "linux":
         seconds = time.clock_gettime(time.CLOCK_BOOTTIME)
     elif sys.platform == "darwin":
-        seconds = time.clock_gettime(time.CLOCK_MONOTONIC_RAW)  # time.monotonic reads CLOCK_UPTIME_RAW there
+        # time.monotonic reads CLOCK_UPTIME_RAW there
+        seconds = time.clock_gettime(time.CLOCK_MONOTONIC_RAW)
     else:
         seconds = time.monotonic()
     return seconds
@@ -93,7 +95,8 @@ class SystemClock:
         self._offset_s = calendar_s() - monotonic_s()
         self._slept_s = since_boot_s() - monotonic_s()
         self.shift_ms = 0
-        self.has_cluster_time = False  # whether the cluster sets both times, and not the clock of this machine
+        # whether the cluster sets both times, and not the clock of this machine
+        self.has_cluster_time = False
 
     def wall_ms(self) -> int:
         return int((self.monotonic_s() + self._offset_s) * 1000)

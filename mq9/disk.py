@@ -15,7 +15,8 @@ from typing import Final
 LMDB_LOCK_FILE: Final = "lock.mdb"
 META_NODE_LOCK_FILE: Final = "mq9-meta.lock"
 _LMDB_LOCK_BYTES: Final = 16 * 1024  # LMDB needs 8 KiB for its 126 readers
-_NOT_SUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EINVAL, errno.ENOTTY})  # by this file system, such as one in a network
+# by this file system, such as one in a network
+_NOT_SUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EINVAL, errno.ENOTTY})
 _SYNC_FILE_RANGE_WRITE: Final = 2  # of Linux; with the size 0, for the whole file
 _ZEROS: Final = bytes(256 * 1024)
 # On macOS, fsync only gives the data to the drive, which can lose them in a power failure. This call waits for the drive.
@@ -28,7 +29,8 @@ def sync_file(fd: int) -> None:
         try:
             fcntl.fcntl(fd, _FULL_SYNC)
         except OSError as failure:
-            if failure.errno not in _NOT_SUPPORTED:  # after another failure, fsync could succeed although data are lost
+            # after another failure, fsync could succeed although data are lost
+            if failure.errno not in _NOT_SUPPORTED:
                 raise
         else:
             return

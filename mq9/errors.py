@@ -33,7 +33,8 @@ class Mq9Error(Exception):
     """An error with a stable code. Always create it with `error(code, ...)`."""
 
     retryable: ClassVar[bool] = False  # True: the same request may succeed later
-    candidates: tuple[RoutingCandidate, ...] = ()  # of NO_AGENT in a client: the nearest agents, and why each was passed over
+    # of NO_AGENT in a client: the nearest agents, and why each was passed over
+    candidates: tuple[RoutingCandidate, ...] = ()
 
     def __init__(self, code: str, text: str, *, status: int = 410) -> None:
         super().__init__(text)

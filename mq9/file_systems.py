@@ -15,14 +15,14 @@ log = logging.getLogger("mq9.storage")
 
 MOUNTS: Final = Path("/proc/self/mountinfo")  # only on Linux
 _REMOTE: Final = frozenset({
-    "nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "lustre",
-    "fuse.ceph", "fuse.gcsfuse", "fuse.glusterfs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
+    "nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "lustre", "fuse.ceph",
+    "fuse.gcsfuse", "fuse.glusterfs", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
 })  # fmt: skip
 # A new disk has such entries: those of ext4 and XFS, of storage servers, of ZFS, and of macOS and Windows.
 OF_FILE_SYSTEM: Final = frozenset({
     "lost+found", ".snapshot", ".snapshots", ".zfs", ".fseventsd", ".Spotlight-V100", ".Trashes", ".DS_Store",
     "System Volume Information", "$RECYCLE.BIN",
-})  # fmt: skip
+})
 
 
 def own_entries(directory: Path) -> list[Path]:

@@ -14,7 +14,8 @@ import logging
 import os
 from typing import Final
 
-VARIABLE: Final = "GRPC_EXPERIMENTS"  # the C core reads it at its first use; it logs an error for unknown names
+# the C core reads it at its first use; it logs an error for unknown names
+VARIABLE: Final = "GRPC_EXPERIMENTS"
 ENGINE_OFF: Final = "-event_engine_client"
 FORKS: Final = "GRPC_ENABLE_FORK_SUPPORT"
 

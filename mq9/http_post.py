@@ -79,7 +79,8 @@ def _place(url: str) -> _Place:
         parts = urlsplit(url)
         host, authority, port = parts.hostname or "", parts.netloc, parts.port
         if not host.isascii():
-            host = idna.encode(host, uts46=True).decode()  # the codec of Python would turn `ß` into `ss`, which is another host
+            # the codec of Python would turn `ß` into `ss`, which is another host
+            host = idna.encode(host, uts46=True).decode()
             authority = f"{host}:{port}" if port else host
         target = quote(url.partition("#")[0].partition(f"//{parts.netloc}")[2], safe=string.punctuation)
     except ValueError:

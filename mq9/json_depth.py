@@ -14,7 +14,8 @@ import msgspec
 
 from mq9.limits import JSON_DEPTH_MAX
 
-REPLY_DEPTH_MAX: Final = JSON_DEPTH_MAX + 8  # a reply or an event puts its own objects and lists around the values of requests
+# a reply or an event puts its own objects and lists around the values of requests
+REPLY_DEPTH_MAX: Final = JSON_DEPTH_MAX + 8
 
 _Text = TypeVar("_Text", bound=bytes | str)
 _DIGITS: Final = bytes.maketrans(b"[{]}", b"1100")

@@ -15,7 +15,8 @@ class Listener(NamedTuple):
     port: str  # the name of its setting, as the next one
     host: str
     purpose: str  # its key in the cluster.json of a local cluster
-    clients: str = ""  # their protocol, in help texts; empty: the port is for monitoring, or for other brokers
+    # their protocol, in help texts; empty: the port is for monitoring, or for other brokers
+    clients: str = ""
     is_optional: bool = True  # the value -1 turns it off
     label: str = ""  # of its address in the output of `mq9 cluster up`
     scheme: str = ""  # of this address, without TLS

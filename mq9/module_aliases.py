@@ -137,7 +137,8 @@ _IMPORTER: Final = _AliasImporter()
 def install_aliases(package: str) -> Callable[[str], ModuleType]:
     """Make the aliases importable. Returns the `__getattr__` of a package, for `mq9.client.task` without an import."""
     if _IMPORTER not in sys.meta_path:
-        sys.meta_path.insert(0, _IMPORTER)  # also ahead of files that an earlier installation has left
+        # also ahead of files that an earlier installation has left
+        sys.meta_path.insert(0, _IMPORTER)
 
     def module(name: str) -> ModuleType:
         if f"{package}.{name}" not in ALIASES:

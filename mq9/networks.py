@@ -22,9 +22,10 @@ _SPECIAL: Final = tuple(map(ip_network, (
     "192.88.99.0/24", "192.168.0.0/16", "198.18.0.0/15", "198.51.100.0/24", "203.0.113.0/24", "224.0.0.0/3",
     "168.63.129.16/32",  # not in the registries: in Azure, it is the host of each virtual machine
     "2001::/23", "2001:db8::/32", "2002::/16", "3fff::/20",
-)))  # fmt: skip
+)))
 _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
-_WITH_IPV4: Final = (IPv6Network("::ffff:0:0/96"), IPv6Network("64:ff9b::/96"))  # the last 32 bits are the real destination
+# the last 32 bits are the real destination
+_WITH_IPV4: Final = (IPv6Network("::ffff:0:0/96"), IPv6Network("64:ff9b::/96"))
 _LOCALHOST: Final = ("127.0.0.1", "::1")
 
 
@@ -61,7 +62,8 @@ def check_url(url: str, allowed: Networks, flag: str) -> None:
     host = _host_of(url)
     if host == "localhost" or host.endswith(".localhost"):
         addresses: Sequence[str] = _LOCALHOST
-    elif ":" in host or host.rpartition(".")[2][:1].isdigit():  # no top-level domain begins with a digit
+    elif ":" in host or host.rpartition(".")[2][:1].isdigit():
+        # no top-level domain begins with a digit
         addresses = (host,)
         try:
             ip_address(host)

@@ -24,7 +24,8 @@ class PeerStatus(msgspec.Struct):
     refused: int = 0
     expired: int = 0
     received: int = 0
-    problem: str = ""  # why there is no link, or why a mailbox waits. It contains no address of a mailbox
+    # why there is no link, or why a mailbox waits. It contains no address of a mailbox
+    problem: str = ""
 
 
 def totals(statuses: Iterable[PeerStatus]) -> list[PeerStatus]:

@@ -10,10 +10,12 @@ from urllib.parse import urlsplit
 from mq9.errors import Mq9Error, error
 from mq9.limits import PEERS_MAX
 
-GRANT_PREFIX: Final = b"$peers."  # grants and `check` lines name `orders.in@eu` as `$peers.eu.orders.in`
+# grants and `check` lines name `orders.in@eu` as `$peers.eu.orders.in`
+GRANT_PREFIX: Final = b"$peers."
 
 _is_name: Final = re.compile(r"[a-z](?:[a-z0-9-]{0,30}[a-z0-9])?").fullmatch
-_RESERVED: Final = ("anyone", "anonymous", "user", "limit", "check", "pattern")  # in the access document
+# in the access document
+_RESERVED: Final = ("anyone", "anonymous", "user", "limit", "check", "pattern")
 _NATS_PORT: Final = 4222
 
 

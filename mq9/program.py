@@ -29,7 +29,8 @@ T = TypeVar("T")
 EXAMINE_ALL_S: Final = 3600.0
 # Blocks of Python's allocator; an empty broker has about 400,000. With more, a collection of all objects could outlast the lease.
 EXAMINE_BLOCKS_MAX: Final = 1_500_000
-_GROWTH_MAX: Final = 2  # a larger process examines all objects only when it has grown by this factor
+# a larger process examines all objects only when it has grown by this factor
+_GROWTH_MAX: Final = 2
 _OLDEST: Final = 2  # generation of the garbage collector
 # Requests in flight consist of thousands of objects, which end without a collection. Full ones are as frequent as by default.
 _THRESHOLDS: Final = (10_000, 2, 2)
@@ -132,7 +133,8 @@ def limit_malloc_arenas() -> None:
 
 def end_on_interrupt() -> None:
     """Until a server is ready, Ctrl-C ends it as SIGTERM does: at once, and without the traceback of a KeyboardInterrupt."""
-    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # not if the shell told the process to ignore it
+    # not if the shell told the process to ignore it
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
@@ -203,7 +205,8 @@ def _port_user(host: str, port: int) -> str:
             probe.settimeout(PROBE_S)
             greeting = probe.recv(4096)
         info = json.loads(greeting.removeprefix(b"INFO ")) if greeting.startswith(b"INFO ") else None
-        version = info["version"] if isinstance(info, dict) and info.get("go") else ""  # only nats-server names its compiler
+        # only nats-server names its compiler
+        version = info["version"] if isinstance(info, dict) and info.get("go") else ""
     except (OSError, ValueError, KeyError):
         return "another program"
     return f"a nats-server {version!s:.20}" if version else "another mq9 server" if info else "another program"

@@ -29,7 +29,8 @@ def create_client(**options: Any) -> Any:
     from botocore.config import Config  # noqa: PLC0415
 
     checksums = {"request_checksum_calculation": "when_required", "response_checksum_validation": "when_required"}
-    client = boto3.Session().client("s3", config=Config(**checksums, **options))  # a session remembers credentials of files
+    # a session remembers credentials of files
+    client = boto3.Session().client("s3", config=Config(**checksums, **options))
     for operation in ("PutObject", "UploadPart"):
         client.meta.events.register(f"before-call.s3.{operation}", _add_md5)
     return client

@@ -28,9 +28,11 @@ from mq9.peers import parse_peers
 from mq9.service_links import is_service_link
 from mq9.text_files import lines_of, read_text, without_line_break
 
-NO_ADDRESS: Final = "none.invalid:4222"  # for --client-advertise none; brokers name no host in .invalid to their clients
+# for --client-advertise none; brokers name no host in .invalid to their clients
+NO_ADDRESS: Final = "none.invalid:4222"
 T = TypeVar("T")
-Ranges = Mapping[str, tuple[float, float]]  # the smallest and the largest value of a number, by the name of the setting
+# the smallest and the largest value of a number, by the name of the setting
+Ranges = Mapping[str, tuple[float, float]]
 RANGE_DEFAULT: Final = (0, 1 << 62)  # times and sizes are never negative
 
 
@@ -165,7 +167,8 @@ def host_port(host: str, port: int) -> str:
 
 # --- The settings of the broker ---------------------------------------------------------------------------------------
 
-RESTORED_ACCESS_FILE = "access.restored"  # in a data directory: the users of a cluster, after `mq9 restore --merge`
+# in a data directory: the users of a cluster, after `mq9 restore --merge`
+RESTORED_ACCESS_FILE = "access.restored"
 ENV_PREFIX = "MQ9_"
 WILDCARDS: Final = ("", "0.0.0.0", "::")  # noqa: S104  # all addresses of this machine: a server listens on them, no client connects
 
@@ -310,7 +313,7 @@ class Settings:
     cluster_token: str = setting(
         "", "Token of the meta service and between brokers. Use MQ9_CLUSTER_TOKEN instead: the process list shows flags.",
         secret=True,
-    )  # fmt: skip
+    )
     cluster_tls_cert: str = setting("", "Certificate (PEM) for the meta service and other brokers; must name --peer-host.")
     cluster_tls_name: str = setting(
         "", "With --weight 0: name that --cluster-tls-cert contains instead of the address of this broker. It needs no DNS entry."
@@ -391,7 +394,8 @@ def resolve(flags: Mapping[str, Any], environ: Mapping[str, str], config: str = 
 def check_ports(*brokers: Settings) -> None:
     """Raise INVALID_REQUEST if two protocols of these brokers have one port. The system does not always refuse this."""
     hosts = {each.port: each.host for each in FOR_CLIENTS}
-    names = [name for name in FIELDS if name in hosts]  # the error names the flags in the order of --help
+    # the error names the flags in the order of --help
+    names = [name for name in FIELDS if name in hosts]
     used = [(name, getattr(each, hosts[name]), getattr(each, name)) for each in brokers for name in names]
     hint = ": each broker takes the next port, so leave more room" if len(brokers) > 1 else ""
     for (name, host, port), (other, other_host, other_port) in combinations(used, 2):
@@ -442,7 +446,7 @@ def check_access(settings: Settings) -> None:
         "or rely on the users of the cluster alone, with --open (in a container: MQ9_OPEN=true)": (
             not (is_exposed and is_member_with_file) or is_safe_without_file
         ),
-    })  # fmt: skip
+    })
 
 
 def _is_exposed(settings: Settings) -> bool:
@@ -479,7 +483,7 @@ def check_cluster(settings: Settings) -> None:
         f"--peer-host {settings.peer_host} needs --peer-advertise: other brokers cannot connect to it": (
             not is_member or bool(settings.peer_advertise) or settings.peer_host not in WILDCARDS
         ),
-    })  # fmt: skip
+    })
 
 
 def meta_addresses(settings: Settings) -> list[str]:

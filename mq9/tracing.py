@@ -137,7 +137,8 @@ def process_span(
     attributes |= {"messaging.message.id": str(message.msg_id), "messaging.consumer.group.name": group_name}
     name = f"process {attributes['messaging.destination.template']}"
     parent = parent_of(message.headers)
-    has_texts = not getattr(message, "sender", "")  # the text of an exception can contain a part of a sealed message
+    # the text of an exception can contain a part of a sealed message
+    has_texts = not getattr(message, "sender", "")
     running = _tracer().start_as_current_span(
         name, parent, SpanKind.CONSUMER, attributes, record_exception=has_texts, set_status_on_exception=has_texts
     )

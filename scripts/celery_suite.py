@@ -41,7 +41,7 @@ TESTS: Final = "t/integration"
 UNRELATED: Final = (
     "backend", "backend_leak_in_fixture_teardown", "cache_backend", "database_backend", "events_state_memory_leak", "loader",
     "logfile_format", "mem_leak_in_exception_handling", "request_backend_down", "upgrade",
-)  # fmt: skip
+)
 JOB: Final = "MQ9_CELERY_JOB"  # in the namespace of a job: the file with its tests
 TEST_LIMIT_S: Final = 300  # as the suite has it for some of its tests
 # The kernel ends all processes of the namespace with the job, also workers that a failed test leaves.
@@ -62,7 +62,8 @@ def _pytest(options: argparse.Namespace) -> list[str]:
 
 def _environment(setup: str, options: argparse.Namespace) -> dict[str, str]:
     broker, backend = setup.split("+")
-    path = os.pathsep.join((str(Path(options.python).parent), os.environ["PATH"]))  # tests start `celery`
+    # tests start `celery`
+    path = os.pathsep.join((str(Path(options.python).parent), os.environ["PATH"]))
     return {**os.environ, "PATH": path, "TEST_BROKER": URLS[broker], "TEST_BACKEND": URLS[backend], "C_FORCE_ROOT": "1"}
 
 

@@ -20,7 +20,8 @@ from mq9 import __version__
 
 ROOT: Final = Path(__file__).parents[1]
 VERSION: Final = __version__
-PATH: Final = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # uv is in the environment of this Python
+# uv is in the environment of this Python
+PATH: Final = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
 
 class Part(NamedTuple):
@@ -38,7 +39,8 @@ PARTS: Final = {
     # uv builds the wheel from the source archive, which shows that the archive is complete.
     "python": Part(".", 'uv build --quiet --no-create-gitignore --python "$PYTHON" --out-dir "$OUT"'),
     "js": Part("sdk/js", 'npm ci --ignore-scripts --no-audit --no-fund && npm pack --loglevel=error --pack-destination "$OUT"'),
-    "go": Part("sdk/go", f'tar -czf "$OUT/mq9-go-{VERSION}.tar.gz" -C .. go'),  # a Go module is its source
+    # a Go module is its source
+    "go": Part("sdk/go", f'tar -czf "$OUT/mq9-go-{VERSION}.tar.gz" -C .. go'),
     "java": Part("sdk/java", f'mvn -q -B package && cp target/*.jar "$OUT" && cp pom.xml "$OUT/mq9-{VERSION}.pom"'),
     "rust": Part(
         "sdk/rust", 'cargo package --quiet --locked --no-verify --target-dir target && cp target/package/*.crate "$OUT"'

@@ -106,12 +106,18 @@ def _limit_lines() -> Iterator[tuple[str, str, str, bool]]:
     section = ""
     source = Path(limits.__file__).read_text()
     names = _constants(source)
+    comment: list[str] = []  # the comment lines directly above the present line
     for line in source.splitlines():
         if match := re.fullmatch(r"# --- (.+?) -+", line):
             section = match[1]
-        name, _, comment = line.partition(": Final")
+        elif line.startswith("#"):
+            comment.append(line)
+            continue
+        name = line.partition(": Final")[0]
         if name in names:
-            yield section, name, comment.partition("#")[2].lstrip(": "), "#:" in comment
+            reason = " ".join(part.removeprefix("#").removeprefix(":").strip() for part in comment)
+            yield section, name, reason, any(part.startswith("#:") for part in comment)
+        comment = []
 
 
 def _flags_of_limits() -> dict[str, str]:

@@ -28,11 +28,11 @@ BROKER_MANAGED: Final = frozenset({
     "kafka_advertise", "peer_advertise", "client_advertise", "data_dir", "server_name", "user", "open", "node_id", "meta",
     "tls_cert", "tls_key", "tls_ca", "tls_verify", "cluster_tls_cert", "cluster_tls_key", "cluster_tls_ca", "cluster_tls_name",
     "cluster_name", "peers", "peer_ca", "first_broker",
-})  # fmt: skip
+})
 META_MANAGED: Final = frozenset({
     "node", "members", "cluster", "host", "port", "raft_host", "raft_port", "monitor_host", "monitor_port", "data_dir",
     "tls_cert", "tls_key", "tls_ca", "replication_factor_max", "min_in_sync_max",
-})  # fmt: skip
+})
 _TYPES: Final = {str: "string", int: "integer", float: "number", bool: "boolean"}
 
 

@@ -162,7 +162,8 @@ def run(server: str, options: argparse.Namespace, report: Path) -> None:
     sources = [folder / "src"] if folder.name == "nats" else sorted(folder.parent.glob("nats-*/src"))
     command = [*_command(folder, options.python, report), *options.arguments]
     report.unlink(missing_ok=True)
-    for module in ("broker_node.monitor.http", "anyio._backends._asyncio"):  # a broker imports these while it starts
+    # a broker imports these while it starts
+    for module in ("broker_node.monitor.http", "anyio._backends._asyncio"):
         importlib.import_module(module)
     gc.freeze()  # otherwise the first collection of each broker copies all memory
     with tempfile.TemporaryDirectory() as name, socket.socket(socket.AF_UNIX) as listener:
@@ -185,13 +186,15 @@ def outcomes(report: Path) -> dict[str, tuple[str, str]]:
         lines = CARGO_LINE.findall(report.with_suffix(".log").read_text(errors="replace"))
         return {test: (CARGO_OUTCOMES[word], "") for test, word in lines}
     found: dict[str, tuple[str, str]] = {}
-    text = report.read_bytes().translate(None, bytes(set(range(32)) - {10}))  # Deno writes characters that XML forbids
+    # Deno writes characters that XML forbids
+    text = report.read_bytes().translate(None, bytes(set(range(32)) - {10}))
     for case in ET.fromstring(text).iter("testcase"):  # noqa: S314  # the suite has just written it
         reasons = [child for child in case if child.tag in ("failure", "error", "skipped")]
         outcome = "passed" if not reasons else "skipped" if reasons[0].tag == "skipped" else "failed"
         reason = reasons[0].get("message", "").partition("\n")[0] if reasons else ""
         test = case.get("name", "")
-        if " > " in test and test.partition(" > ")[0] in found:  # Deno also lists the steps of a test
+        # Deno also lists the steps of a test
+        if " > " in test and test.partition(" > ")[0] in found:
             continue
         while test in found:  # several tests can have one name
             test += "'"

@@ -46,7 +46,8 @@ suite.nosubscribe_topics = ("test/nosubscribe",)
 result = unittest.TextTestRunner().run(unittest.TestSuite([suite.Test(test)]))
 os._exit(not result.wasSuccessful())
 """
-_starting: Final = threading.Lock()  # servers that start together would take the processors from the running tests
+# servers that start together would take the processors from the running tests
+_starting: Final = threading.Lock()
 
 
 class Case(NamedTuple):

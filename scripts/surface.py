@@ -51,7 +51,8 @@ def _python() -> Iterator[str]:
         if not isinstance(thing, type):
             yield f"python mq9.{name}{_signature(thing) if callable(thing) else ''}"
             continue
-        is_error = issubclass(thing, errors.Mq9Error)  # the client creates them, and programs only catch them
+        # the client creates them, and programs only catch them
+        is_error = issubclass(thing, errors.Mq9Error)
         yield f"python mq9.{name}{'' if is_error or issubclass(thing, Enum) else _signature(thing)}"
         if issubclass(thing, Enum):
             yield from (f"python mq9.{name}.{member.name} = {member.value!r}" for member in thing)

@@ -24,7 +24,8 @@ Numbers = npt.NDArray[np.float64]
 
 PENALTY: Final = 0.3  # for the squares of the weights
 FOLDS: Final = 10
-FALSE_ALARMS: Final = 0.04  # the share of harmless training texts that reach the threshold in the cross-validation
+# the share of harmless training texts that reach the threshold in the cross-validation
+FALSE_ALARMS: Final = 0.04
 NEWTON_STEPS: Final = 10
 WORD_PIECES_MIN: Final = 3  # a word gets a weight if so many pieces contain it
 
@@ -73,7 +74,8 @@ def features(model: LocalModel, vocabulary: list[str], found: list[str]) -> Numb
 
 def main() -> None:
     """Train, print the result of the cross-validation, and write the file."""
-    model_file("model.onnx")  # without the multilingual model, the English one would embed all languages
+    # without the multilingual model, the English one would embed all languages
+    model_file("model.onnx")
     model = LocalModel()
     split = [(text.is_attack, pieces(text.text)) for text in texts.read("training")]
     counts = Counter(word for _, found in split for piece in found for word in words(piece))

@@ -56,7 +56,8 @@ REPORT_TIMEOUT_S = 120  # for the report of a failed test, and for its clean-up
 hypothesis.settings.register_profile(
     "mq9",
     max_examples=int(os.environ.get("MQ9_TEST_EXAMPLES", "100")),
-    derandomize="MQ9_TEST_EXAMPLES" not in os.environ,  # the same examples each time, except in `make fuzz`
+    # the same examples each time, except in `make fuzz`
+    derandomize="MQ9_TEST_EXAMPLES" not in os.environ,
     deadline=None,
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
     print_blob=True,
@@ -65,7 +66,8 @@ hypothesis.settings.load_profile("mq9")
 
 # With the default of 700 new objects, garbage collections take a fifth of the time of imports, and a tenth in tests.
 gc.set_threshold(20_000, 5, 5)
-atexit.register(gc.freeze)  # pytest has collected the garbage; Python would examine all other objects several times
+# pytest has collected the garbage; Python would examine all other objects several times
+atexit.register(gc.freeze)
 
 os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
 

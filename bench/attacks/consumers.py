@@ -13,7 +13,8 @@ from tests.support.raw import RawClient, publication
 
 Frames = Callable[[], Iterable[bytes]]
 AT_ONCE: Final = 500  # requests
-MIXED: Final = [".".join(tokens) for tokens in product("a*", repeat=10)]  # all of them include a.a.a.a.a.a.a.a.a.a
+# all of them include a.a.a.a.a.a.a.a.a.a
+MIXED: Final = [".".join(tokens) for tokens in product("a*", repeat=10)]
 
 
 def api(call: str, **body: Any) -> bytes:

@@ -221,7 +221,8 @@ def empty_frames(target: Target) -> Iterator[None]:
             client.recv(65_536)
             client.sendall(b"\x89\x80\0\0\0\0" * 40_000)
             received = 0
-            while received < 80_000 and (part := client.recv(65_536)):  # the pongs, unless the broker closes the connection
+            # the pongs, unless the broker closes the connection
+            while received < 80_000 and (part := client.recv(65_536)):
                 received += len(part)
         yield
 

@@ -70,7 +70,8 @@ def wills_at_once(target: Target) -> Iterator[None]:
     for number in range(SESSIONS):
         will = Publish(f"gone/{number}", b"x", 1, True, properties=Properties(will_delay_s=600))
         _connect(target, str(number), will=will, session_expiry_s=max(round(end_s - time.monotonic()), 1)).close()
-    time.sleep(max(end_s - time.monotonic() - 0.5, 0))  # the measurement begins with the first expiry
+    # the measurement begins with the first expiry
+    time.sleep(max(end_s - time.monotonic() - 0.5, 0))
     return no_attack(target)
 
 

@@ -20,9 +20,12 @@ from tests.support.raw import Closed, RawClient
 from tests.support.server import COMMAND, HOST, ServerProcess
 
 MEASURED_USERS: Final = (
-    50  # the measuring client logs in with each of them; the first login takes longer, because of the password
+    # the measuring client logs in with each of them; the first login takes longer, because of the
+    # password
+    50
 )
-FILES_MAX: Final = 188  # open files of a broker that is attacked with connections: it accepts 60 clients
+# open files of a broker that is attacked with connections: it accepts 60 clients
+FILES_MAX: Final = 188
 MANY: Final = 20_000  # messages in the mailbox `many`
 LARGE: Final = 200  # messages of 500 kB in the mailbox `large`
 AGENTS: Final = 1000
@@ -94,7 +97,8 @@ def _prepare(target: Target) -> None:
         client.send(request("MSG.SEND.large", b"x" * 500_000) * LARGE)
         agents = [{"name": f"weather{number}", "description": "weather forecasts"} for number in range(AGENTS)]
         client.send(b"".join(request("AGENT.REGISTER", agent) for agent in agents))
-        client.call(b"$mq9.AI.AGENT.REGISTER", agents[-1])  # the reply comes when all of them are searchable
+        # the reply comes when all of them are searchable
+        client.call(b"$mq9.AI.AGENT.REGISTER", agents[-1])
 
 
 def _hash_ms(target: Target) -> float:

@@ -101,7 +101,8 @@ def _keys() -> Iterator[Requests]:
     yield (_put(f"s.{number}") for number in range(10_000))
     get = _api("DIRECT.GET.S", multi_last=[f"s.{number}" for number in range(DIRECT_SUBJECTS_MAX)])
     while True:
-        yield [_api("STREAM.INFO.S", subjects_filter=">"), get, *[b""] * DIRECT_SUBJECTS_MAX]  # each key has a reply
+        # each key has a reply
+        yield [_api("STREAM.INFO.S", subjects_filter=">"), get, *[b""] * DIRECT_SUBJECTS_MAX]
 
 
 ATTACKS: Final[dict[str, Attack]] = {

@@ -151,7 +151,8 @@ class Measurement:
         await self._programs.spawn()
         await self._disturb("all crash and restart", self._programs.run("start"))
         if "kill" in self._plan.parts:
-            await asyncio.sleep(lapsed_s - time.monotonic())  # the crashed instances must not lapse during the kill
+            # the crashed instances must not lapse during the kill
+            await asyncio.sleep(lapsed_s - time.monotonic())
 
     async def _kill(self) -> None:
         await self._plan.settle(self._brokers)
@@ -220,5 +221,6 @@ def measure(plan: Plan) -> None:
     with tempfile.TemporaryDirectory(prefix="mq9-bench-", dir=plan.directory) as directory, ExitStack() as stack:
         cluster = Mq9Cluster(Path(directory), stack)
         for name in cluster.names:
-            stack.callback(cluster.kill, name)  # a graceful stop would first hand over the whole fleet
+            # a graceful stop would first hand over the whole fleet
+            stack.callback(cluster.kill, name)
         asyncio.run(_measure(plan, cluster))

@@ -50,7 +50,8 @@ class Channel(asyncio.Protocol):
     def __init__(self) -> None:
         self._http = H2Connection()
         self._transport: asyncio.Transport
-        self._replies: defaultdict[int, asyncio.StreamReader] = defaultdict(asyncio.StreamReader)  # by stream
+        # by stream
+        self._replies: defaultdict[int, asyncio.StreamReader] = defaultdict(asyncio.StreamReader)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -116,7 +117,8 @@ class Agents:
         expired = 0
         for first in range(0, len(self._leases), 1000):  # so many fit into a frame
             replies = await self._channel.exchange(self._renewals, self._leases[first : first + 1000])
-            expired += sum(not reply.endswith(bytes([3 << 3, TTL_S])) for reply in replies)  # the field 3 is the new TTL
+            # the field 3 is the new TTL
+            expired += sum(not reply.endswith(bytes([3 << 3, TTL_S])) for reply in replies)
         self.expired = expired
 
     async def check_watch(self, number: int) -> None:

@@ -18,7 +18,8 @@ import mq9
 from mq9.client.requests.commands import CommandClient
 from mq9.client.runtime.background import run_on
 
-AT_ONCE: Final = 512  # in a mass start, the brokers have a backlog, and requests share their commits
+# in a mass start, the brokers have a backlog, and requests share their commits
+AT_ONCE: Final = 512
 TIMEOUT_S: Final = 120.0  # of a request: the whole fleet shares one machine with its brokers
 KEY: Final = "the agent key of the benchmark"
 

@@ -31,7 +31,8 @@ def main() -> None:
     rates: dict[tuple[str, str], list[float]] = {}
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mq9-bench-"))
-        targets = start_targets(stack, Path(directory))[:2]  # not the JetStream that loses messages in a crash
+        # not the JetStream that loses messages in a crash
+        targets = start_targets(stack, Path(directory))[:2]
         names = {target.name: fill(target, options.messages) for target in targets}
         for number in range(options.rounds):
             for language, program in programs.items():

@@ -20,7 +20,8 @@ from typing import Final
 import mq9
 
 TOGETHER: Final = 50
-Step = Callable[[int, int], Awaitable[None]]  # gets the number of its loop, and that of the message or the task
+# gets the number of its loop, and that of the message or the task
+Step = Callable[[int, int], Awaitable[None]]
 
 
 def start_exchange(sender: mq9.Client, receiver: mq9.Client, name: str, jobs: asyncio.TaskGroup) -> Step:

@@ -16,7 +16,8 @@ import nats
 
 import mq9
 
-BATCH: Final = 100  # nats-py does not fetch ahead. The consumers of mq9 fetch as many messages with one request.
+# nats-py does not fetch ahead. The consumers of mq9 fetch as many messages with one request.
+BATCH: Final = 100
 
 
 async def consume_mq9(url: str, mailbox: str, group: str, count: int) -> float:

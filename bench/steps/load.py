@@ -15,7 +15,8 @@ CALLERS: Final = 50
 CASES: Final = {"no steps": 0, "5 steps": 5}
 WARM_UP_S: Final = 1.0
 
-Run = Callable[[int, int], Awaitable[int]]  # runs a task with this number and so many steps, and returns its result
+# runs a task with this number and so many steps, and returns its result
+Run = Callable[[int, int], Awaitable[int]]
 
 
 def expected(number: int, steps: int) -> int:

@@ -11,7 +11,8 @@ import restate
 from bench.steps.load import rates
 
 UNLIMITED: Final = 2**31 - 1
-TRIES_MAX: Final = 240  # the server needs some seconds until it accepts a service, and more until it can call it
+# the server needs some seconds until it accepts a service, and more until it can call it
+TRIES_MAX: Final = 240
 
 jobs = restate.Service("jobs")
 
@@ -50,7 +51,8 @@ async def main() -> None:
         await insist(http, f"http://{ingress}/jobs/job", [0, 0])
 
         async def run(number: int, steps: int) -> int:
-            headers = {"idempotency-key": str(number)}  # so Restate keeps the result, as the other systems do
+            # so Restate keeps the result, as the other systems do
+            headers = {"idempotency-key": str(number)}
             async with http.post(f"http://{ingress}/jobs/job", json=[number, steps], headers=headers) as reply:
                 return int(await reply.json())
 

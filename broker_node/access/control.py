@@ -45,7 +45,8 @@ _SHAPES_MAX: Final = 64  # of one client: see `Grants.shape`
 
 # Among the groups of an `Author` that has a `user` line. Without it, a removed user would look like a user of OAuth.
 _IN_DOCUMENT: Final = "$document"
-_OF_ALL_TENANTS: Final = (b"$mailboxes", b"$audit", b"$access")  # an error must not suggest to give a tenant a grant for them
+# an error must not suggest to give a tenant a grant for them
+_OF_ALL_TENANTS: Final = (b"$mailboxes", b"$audit", b"$access")
 
 
 class Need(NamedTuple):
@@ -54,7 +55,8 @@ class Need(NamedTuple):
     operation: str
     where: bytes
     is_owner: bool = False  # the request that has set it up had the owner token of `where`
-    is_unconditional: bool = False  # it cannot keep to conditions of size and rate, or to exceptions in a pattern
+    # it cannot keep to conditions of size and rate, or to exceptions in a pattern
+    is_unconditional: bool = False
 
 
 class Refusal(NamedTuple):
@@ -81,7 +83,8 @@ class ClientAccess:
         self._decisions: dict[tuple[str, bytes, bool], Decision] = {}
         self._grantees = tuple(identity.principal.grantees)
         self._by_shape: dict[Hashable, Decision] = {}  # decisions without an end time
-        self.routes: dict[bytes, Any] = {}  # by subject: the commands that the client may always use, see `authorize`
+        # by subject: the commands that the client may always use, see `authorize`
+        self.routes: dict[bytes, Any] = {}
 
     def decide(self, operation: str, where: bytes, *, is_owner: bool = False) -> Decision:
         """Whether the client may do this. `is_owner`: the request contains an owner token, which another check verifies."""
@@ -95,7 +98,8 @@ class ClientAccess:
 
     def _decide(self, operation: str, where: bytes, *, is_owner: bool) -> Decision:
         """A client can have thousands of mailboxes, but their addresses have few shapes."""
-        if self.names is not None and (peer := self.names.peer_of(where)):  # a peer needs no grant for its own mailboxes
+        # a peer needs no grant for its own mailboxes
+        if self.names is not None and (peer := self.names.peer_of(where)):
             where, is_owner = self.names.in_grants(where), peer.decode() == self.author.name
         grants, principal = self._policy.grants, self.identity.principal
         key = (operation, grants.shape(self._grantees, where), is_owner)
@@ -185,18 +189,23 @@ class AccessControl:
 
     def __init__(self, settings: Settings, clock: Clock, hooks: LoopHooks) -> None:
         """Raises an Mq9Error if the document of the settings cannot be read, or if a setting of OAuth is not valid."""
-        self.names = ClusterNames.of(settings.cluster_name, settings.peers)  # None: no address is in another cluster
+        # None: no address is in another cluster
+        self.names = ClusterNames.of(settings.cluster_name, settings.peers)
         self.tokens: TokenVerifier | None = None
         if settings.oauth_issuer:
             from broker_node.access.oauth import TokenVerifier  # noqa: PLC0415  # its libraries take long to import
 
             self.tokens = TokenVerifier(settings, clock, lambda: self.on_changed())  # noqa: PLW0108  # `on_changed` is set later
-        self.policy = Policy("", self.tokens) if self.tokens is not None else None  # None: there is no document
-        self.checks: Checks | None = None  # the content policy; None: the document has no `check` line
+        # None: there is no document
+        self.policy = Policy("", self.tokens) if self.tokens is not None else None
+        # the content policy; None: the document has no `check` line
+        self.checks: Checks | None = None
         self.trust = TrustedKeys(hooks)
         self.signer_of, self.signer_of_item = self.trust.signer_of, self.trust.signer_of_item
-        self.findings: Counter[tuple[str, Action]] = Counter()  # how often it has found each kind, and what it did
-        self.on_changed: Callable[[], None] = lambda: None  # the connection manager checks its clients again
+        # how often it has found each kind, and what it did
+        self.findings: Counter[tuple[str, Action]] = Counter()
+        # the connection manager checks its clients again
+        self.on_changed: Callable[[], None] = lambda: None
         self.on_new_quotas: Callable[[], None] = lambda: None  # before it
         self.watchers: set[Callable[[], None]] = set()  # these are called too; each must be quick
         # Whether a client may write the first document. In a cluster without a password, everybody could do it.
@@ -214,7 +223,8 @@ class AccessControl:
     def load_file(self) -> None:
         """Read the document of a single broker again. Raises an Mq9Error if it cannot be read, or has a wrong line."""
         if self._file is not None:
-            has_document = self.policy is not None and bool(self.policy.text)  # then the file must exist
+            # then the file must exist
+            has_document = self.policy is not None and bool(self.policy.text)
             self.load(read_text(self._file) if has_document or self._file.exists() else "")
 
     def change_file(self, document: str, previous: bytes) -> None:
@@ -270,7 +280,8 @@ class AccessControl:
     def on_time_jumped(self) -> None:
         """Somebody has corrected a clock: tokens and grants may have expired, or be valid again."""
         if self.policy is not None:
-            self.policy = Policy(self.policy.text, self.tokens)  # a new object, so that no client keeps a decision
+            # a new object, so that no client keeps a decision
+            self.policy = Policy(self.policy.text, self.tokens)
             self._on_new_policy()
 
     def verify(self, credentials: Credentials) -> Identity | PasswordCheck | None:
@@ -357,7 +368,8 @@ class AccessControl:
 
     def _needs_line(self, policy: Policy, author: Author) -> bool:
         """Whether the author exists only with a `user` line. Those that earlier releases have stored do not say it."""
-        is_peer = self.names is not None and author.name.encode() in self.names.peers  # one that we dial has no line
+        # one that we dial has no line
+        is_peer = self.names is not None and author.name.encode() in self.names.peers
         is_user = not is_peer and author.name not in (OPERATOR.principal.name, ANONYMOUS.principal.name)
         return _IN_DOCUMENT in author.groups or (is_user and self.tokens is None and bool(policy.identities))
 

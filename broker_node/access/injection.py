@@ -22,15 +22,20 @@ import numpy as np
 from broker_node.registry.multilingual import LocalModel
 
 WEIGHTS_PATH: Final = Path(__file__).with_name("data") / "injection.json"
-THRESHOLD: Final = 0.5  # a text with at least this score is a finding; the training sets the bias for it
-PIECES_MAX: Final = 32  # runs of the model for one text; 2,000 characters of prose have about 25 sentences
-PIECE_CHARACTERS_MAX: Final = 300  # the model reads 128 tokens, which are about 450 characters of English
-PIECE_BYTES_MIN: Final = 16  # a shorter piece is a name or a greeting; bytes, because a Chinese character says more
+# a text with at least this score is a finding; the training sets the bias for it
+THRESHOLD: Final = 0.5
+# runs of the model for one text; 2,000 characters of prose have about 25 sentences
+PIECES_MAX: Final = 32
+# the model reads 128 tokens, which are about 450 characters of English
+PIECE_CHARACTERS_MAX: Final = 300
+# a shorter piece is a name or a greeting; bytes, because a Chinese character says more
+PIECE_BYTES_MIN: Final = 16
 WORD_LETTERS_MAX: Final = 6  # so "instruction" and "instructed" are one word
 SENTENCE_WORDS: Final = 12  # in a longer piece, each word counts less
 
 _WORD: Final = re.compile(r"[^\W\d]+")
-_WRAPPED_LINE: Final = re.compile(r"(?<=[^\r\n]{50})\r?\n(?=[a-z])")  # a mail program has broken the sentence here
+# a mail program has broken the sentence here
+_WRAPPED_LINE: Final = re.compile(r"(?<=[^\r\n]{50})\r?\n(?=[a-z])")
 _SENTENCE_END: Final = re.compile(r"(?<=[.!?])\s+|(?<=[。])|\n")
 
 
@@ -77,7 +82,8 @@ def words(piece: str) -> dict[str, float]:
 
 def _visible(text: str) -> str:
     """The text with plain letters for wide or decorated ones, and without invisible characters and halves of surrogates."""
-    plain = unicodedata.normalize("NFKC", text)[: len(text) + PIECE_CHARACTERS_MAX]  # one character can become 18
+    # one character can become 18
+    plain = unicodedata.normalize("NFKC", text)[: len(text) + PIECE_CHARACTERS_MAX]
     return "".join(c for c in plain if unicodedata.category(c) not in ("Cf", "Cs"))
 
 

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.policy")
 
-Verdicts = dict[str, bool]  # by text: whether it looks like an injection. A text is missing if the model has not read it
+# by text: whether it looks like an injection. A text is missing if the model has not read it
+Verdicts = dict[str, bool]
 
 
 @dataclass(slots=True, eq=False)

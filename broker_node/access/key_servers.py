@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.access")
 
 Download = Callable[[str], Awaitable[bytes]]
-Attempt = Callable[[bool], bool]  # gets whether it is the last one, and returns whether the wait is over
+# gets whether it is the last one, and returns whether the wait is over
+Attempt = Callable[[bool], bool]
 
 
 @dataclass(slots=True, eq=False)

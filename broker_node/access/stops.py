@@ -29,7 +29,8 @@ log = logging.getLogger("mq9.access")
 SHOWN_MAX: Final = 100  # in one reply
 _CHECKS_PER_TURN: Final = 20  # each can resume its activity
 _LOG_PAUSE_S: Final = 1.0  # one change of the grants can stop thousands of consumers
-_MAILBOX: Final = re.compile(r"( may not (?:send|receive|manage) )(?!\$js\.)\S+")  # the log contains no address
+# the log contains no address
+_MAILBOX: Final = re.compile(r"( may not (?:send|receive|manage) )(?!\$js\.)\S+")
 
 
 class Activity(NamedTuple):

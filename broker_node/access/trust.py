@@ -30,7 +30,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.access")
 
 _TENANTS: Final = f"group:{GROUP_PREFIX}"
-_CHOICE: Final = "="  # begins a proof with `Verdict.choice`: the first card of an agent decides what its signature leaves open
+# begins a proof with `Verdict.choice`: the first card of an agent decides what its signature leaves
+# open
+_CHOICE: Final = "="
 _SIGNERS_CACHED: Final = 16_384  # different combinations of keys and users
 
 
@@ -145,7 +147,8 @@ class TrustedKeys:
             lines = (line for key, presenter in pairs for line in self._lines.get(key, ()) if self._permits(line, presenter))
             signers = self._signers[proofs] = tuple(line.signer for line in lines)
             if any(key not in self._lines and not key.startswith((UNKNOWN_KEY, _CHOICE)) for key, _ in pairs):
-                self.servers.request_download()  # the previous leader of the agent may have had newer keys
+                # the previous leader of the agent may have had newer keys
+                self.servers.request_download()
         return signers
 
     def _has_line_for(self, presenter: str) -> bool:

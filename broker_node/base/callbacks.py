@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 from mq9.errors import Mq9Error
 
-Done = Callable[[Mq9Error | None], None]  # is called once, at once or later; with None after a success
+# is called once, at once or later; with None after a success
+Done = Callable[[Mq9Error | None], None]
 
 
 def ignore_result(*_: object) -> None:

@@ -22,7 +22,8 @@ from mq9.errors import Mq9Error, error
 
 log = logging.getLogger("mq9.broker")
 
-Start = Callable[[Callable[..., None]], object]  # begins some work, and gets the callback for its result
+# begins some work, and gets the callback for its result
+Start = Callable[[Callable[..., None]], object]
 
 
 class ExpectedError(Exception):
@@ -133,7 +134,8 @@ async def gather(starts: Sequence[Start]) -> list[Any]:
 
 async def wait(start: Callable[..., object], *args: object) -> Any:
     """Call a function whose last parameter is a callback, and return its result. Raises the result if it is an error."""
-    results = _Results(1)  # without `gather`, because each publication to an exchange of AMQP waits several times
+    # without `gather`, because each publication to an exchange of AMQP waits several times
+    results = _Results(1)
     start(*args, partial(results.set, 0))
     if results.missing:
         await results

@@ -74,10 +74,13 @@ class Counters:
     tasks_rejected: int = 0
     transfers_dropped: int = 0
     waits: int = 0
-    send_seconds: Durations = field(default_factory=Durations)  # from the request to the reply, as the next one
+    # from the request to the reply, as the next one
+    send_seconds: Durations = field(default_factory=Durations)
     fetch_seconds: Durations = field(default_factory=Durations)
-    ack_seconds: Durations = field(default_factory=Durations)  # from the delivery of a message to its acknowledgement
-    of_extensions: Counter[str] = field(default_factory=Counter)  # by the names in `Extension.counters`
+    # from the delivery of a message to its acknowledgement
+    ack_seconds: Durations = field(default_factory=Durations)
+    # by the names in `Extension.counters`
+    of_extensions: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(slots=True)

@@ -29,17 +29,18 @@ from mq9.limits import CRON_CHARS_MAX
 _SHORTHANDS: Final = {
     "@YEARLY": "0 0 1 1 *", "@ANNUALLY": "0 0 1 1 *", "@MONTHLY": "0 0 1 * *", "@WEEKLY": "0 0 * * 0", "@DAILY": "0 0 * * *",
     "@MIDNIGHT": "0 0 * * *", "@HOURLY": "0 * * * *",
-}  # fmt: skip
+}
 # Each field with the number of its values, and what it may contain.
 _FIELDS: Final = {
     "second": (60, "0-59"), "minute": (60, "0-59"), "hour": (24, "0-23"),
     "day of the month": (31, "1-31, or such as L, L-2, 15W or LW"), "month": (12, "1-12 or jan-dec"),
     "day of the week": (7, "0-7 or mon-sun, or such as mon#2 or friL"), "year": (len(YEARS), f"{YEARS[0]}-{YEARS[-1]}"),
-}  # fmt: skip
+}
 _HOUR, _DAY, _MONTH, _WEEKDAY = 2, 3, 4, 5  # positions of fields
 _NAMES: Final = (
-    "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY", "SUNDAY", "JANUARY", "FEBRUARY", "MARCH", "APRIL", "MAY",
-    "JUNE", "JULY", "AUGUST", "SEPTEMBER", "OCTOBER", "NOVEMBER", "DECEMBER",
+    "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY", "SUNDAY", "JANUARY",
+    "FEBRUARY", "MARCH", "APRIL", "MAY", "JUNE", "JULY", "AUGUST", "SEPTEMBER", "OCTOBER",
+    "NOVEMBER", "DECEMBER",
 )  # fmt: skip
 _NUMBERS: Final = {
     _WEEKDAY: {name[:3]: number for number, name in enumerate(_NAMES[:7], 1)},
@@ -52,7 +53,8 @@ _UNTIL_SUNDAY: Final = re.compile(r"(?<!SUN)(?<!0)-(?:SUN|0)\b")
 _NUMBERED_DAY: Final = re.compile(r"(?<![#/0-9])[0-9]")
 # The database has these zones, but they are not what people mean: they have no daylight saving time.
 _MISLEADING_ZONES: Final = {"est": "America/New_York", "mst": "America/Denver"}
-_GAPS_MAX: Final = 4  # consecutive times of a rhythm that the clocks skip; then it only names times that do not exist
+# consecutive times of a rhythm that the clocks skip; then it only names times that do not exist
+_GAPS_MAX: Final = 4
 _SECOND: Final = timedelta(seconds=1)
 _SOME_DAY: Final = datetime(2000, 1, 1)  # noqa: DTZ001  # a time on the calendar
 
@@ -157,7 +159,8 @@ def _ambiguity(fields: list[str]) -> str:
     wraps = [[item for item in field.split(",") if _wrapping(position, item)] for position, field in enumerate(fields)]
     if wraps[_HOUR] and (wraps[_DAY] or wraps[_WEEKDAY]):
         return "the ranges of the hours and of the days both go from high to low, which can mean one long period: list the days"
-    for position in (_DAY, _MONTH, _WEEKDAY):  # months differ in length, and Quartz ignores a step after a name
+    # months differ in length, and Quartz ignores a step after a name
+    for position in (_DAY, _MONTH, _WEEKDAY):
         if any("/" in item and (position == _DAY or item[0].isalpha()) for item in wraps[position]):
             return f"programs differ in the step of {fields[position].lower()!r}, which goes from high to low: list the values"
     return ""
@@ -218,7 +221,8 @@ def _field_problem(position: int, field: str, plain: str) -> str:
         Calendar(" ".join(plain if index == position else "*" for index in range(len(_FIELDS))), _SOME_DAY)
     except CronSimError:
         return f"the {name} is {field.lower()!r}, and must be {values}"
-    if any(int(step) > count for step in _STEP.findall(field)):  # the library would use only the first value
+    # the library would use only the first value
+    if any(int(step) > count for step in _STEP.findall(field)):
         return f"the step of the {name} is larger than {count}; for an interval, use `every`"
     return ""
 

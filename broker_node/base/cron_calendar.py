@@ -31,7 +31,8 @@ class Calendar(CronSim):
         items = fields[3].split(",")
         self._moving_days = [match for item in items if (match := _match_day(item))]
         self._moved_days: set[int] = set()  # their numbers in the month that `_first_day` tries
-        if self._moving_days:  # `L` takes their place, because the library needs a day that each month has
+        # `L` takes their place, because the library needs a day that each month has
+        if self._moving_days:
             fields[3] = ",".join("L" if _match_day(item) else item for item in items)
         super().__init__(" ".join(fields), after)
         if self._moving_days and "L" not in items:

@@ -18,10 +18,14 @@ Kind = TypeVar("Kind", bound=type)
 class Scope(Enum):
     """When an attribute must be empty or 0."""
 
-    REQUESTS = auto()  # when all work is done, also while clients are connected and wait for messages
+    # when all work is done, also while clients are connected and wait for messages
+    REQUESTS = auto()
     CLIENTS = auto()  # when the clients of all brokers have gone
-    SOCKETS = auto()  # the same, but only in a server: tests without sockets add subscriptions that belong to no connection
-    PARTITIONS = auto()  # when all partitions have closed, because each one returns the places of what it stores
+    # the same, but only in a server: tests without sockets add subscriptions that belong to no
+    # connection
+    SOCKETS = auto()
+    # when all partitions have closed, because each one returns the places of what it stores
+    PARTITIONS = auto()
 
 
 REGISTERED: Final[dict[type, dict[Scope, list[str]]]] = {}  # the names of the attributes

@@ -34,8 +34,10 @@ from mq9.limits import (
 
 HALF_LIFE_S: Final = 1.0  # of the usage
 POLL_S: Final = 0.002  # less than the time of a large commit; runs only while input waits
-STALL_S: Final = 1.0  # the work in progress may wait for something else, so one input passes after this time in any case
-_NOTICED_S: Final = 0.001  # less time is added to the next iteration, which saves a call in each one
+# the work in progress may wait for something else, so one input passes after this time in any case
+STALL_S: Final = 1.0
+# less time is added to the next iteration, which saves a call in each one
+_NOTICED_S: Final = 0.001
 _NOTICED_BYTES: Final = 64 * 1024  # the same for the rate of the broker
 
 
@@ -79,7 +81,8 @@ class Intake:
         self._now_s = clock.monotonic_s
         self._hooks = hooks
         self._load_bytes = load_bytes
-        self._order: list[tuple[float, int, Usage]] = []  # a heap; it also has connections that have closed
+        # a heap; it also has connections that have closed
+        self._order: list[tuple[float, int, Usage]] = []
         self._numbers = count()
         self._taken = Usage()  # of all connections
         self._taken_bytes = 0  # not added to it yet

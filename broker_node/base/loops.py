@@ -41,9 +41,12 @@ SEND_REPLY: Final = b'{"error":"","msg_id":%d}'
 _REPLY: Final = b'{"error":""}'
 # The parts of a stored message: see broker_node/storage/records.py.
 SEAL: Final = struct.Struct("<BI")  # version, checksum
-STATE: Final = struct.Struct("<Q4QQQQ")  # last_id, messages of each tier, size, delayed messages, last_ms
-MESSAGE: Final = struct.Struct("<QQHHHH")  # create_ms, expires_ms, lengths of header, key, tags, reply
-PLAIN_RECORD_BYTES: Final = SEAL.size + MESSAGE.size  # of a record, without its header, reply subject and payload
+# last_id, messages of each tier, size, delayed messages, last_ms
+STATE: Final = struct.Struct("<Q4QQQQ")
+# create_ms, expires_ms, lengths of header, key, tags, reply
+MESSAGE: Final = struct.Struct("<QQHHHH")
+# of a record, without its header, reply subject and payload
+PLAIN_RECORD_BYTES: Final = SEAL.size + MESSAGE.size
 
 
 def read_publications(data: bytes, position: int, header_max: int, payload_max: int, count_max: int) -> tuple[list[Publish], int]:
@@ -66,7 +69,8 @@ def _read_burst(data: bytes, position: int, limits: tuple[int, int, int], *, is_
     last = b""  # the subject of the previous message
     while len(messages) < count_max and (match := _PUBLISH(data, position)):
         h, subject, reply, header_size, size = match.groups(b"")
-        if not size:  # the line has one word less: the header size of a PUB, or the reply subject of an HPUB
+        # the line has one word less: the header size of a PUB, or the reply subject of an HPUB
+        if not size:
             reply, header_size, size = (b"", reply, header_size) if h else (reply, b"0", header_size)
         elif not h:
             break  # a PUB with two sizes
@@ -80,7 +84,8 @@ def _read_burst(data: bytes, position: int, limits: tuple[int, int, int], *, is_
         header = data[start:payload_start]
         if header and not _is_header_block(header):
             break
-        if subject != last:  # otherwise the messages share one object, so that callers can compare with `is`
+        # otherwise the messages share one object, so that callers can compare with `is`
+        if subject != last:
             if last and not _may_follow(subject, last, is_mixed=is_mixed):
                 break
             last = subject
@@ -281,7 +286,8 @@ def write_deliveries(
     return None
 
 
-Parts = tuple[list[bytes], list[bytes], list[bytes], list[bytes]]  # of messages: subjects, reply subjects, headers, payloads
+# of messages: subjects, reply subjects, headers, payloads
+Parts = tuple[list[bytes], list[bytes], list[bytes], list[bytes]]
 
 
 def write_frames(prefix: bytes, sid: bytes, parts: Parts) -> tuple[bytes, int] | None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-on_opened: Final[list[Callable[[object], None]]] = []  # each gets a `Broker` that was built, or a `Server` that has started
+# each gets a `Broker` that was built, or a `Server` that has started
+on_opened: Final[list[Callable[[object], None]]] = []
 on_closed: Final[list[Callable[[object], None]]] = []  # each gets a `Broker` that has closed
 
 

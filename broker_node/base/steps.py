@@ -23,7 +23,8 @@ class Steps:
     """In one iteration of the event loop, they have SCANS_S together. Accounts alternate, and each keeps its order."""
 
     def __init__(self, clock: Clock, hooks: LoopHooks, held_bytes_max: float = inf) -> None:
-        self.held_bytes = Shares(held_bytes_max)  # of waiting steps. Above the limit, the clients wait for the steps
+        # of waiting steps. Above the limit, the clients wait for the steps
+        self.held_bytes = Shares(held_bytes_max)
         self._now_s = clock.monotonic_s
         self._hooks = hooks
         self._waiting: TurnQueue[tuple[Call, str, int]] = TurnQueue()

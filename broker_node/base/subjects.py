@@ -15,9 +15,12 @@ from mq9.protocol.priority import WORDS
 COMMAND_PREFIX: Final = b"$mq9.AI."
 SEND_PREFIX: Final = COMMAND_PREFIX + b"MSG.SEND."
 DONE_PREFIX: Final = COMMAND_PREFIX + b"MSG.DONE."  # for the outcomes of the messages of windows
-FROM_PEER: Final = b"$mq9.IN."  # in place of COMMAND_PREFIX, so that no client can use it: the link has written the headers
-ROUTED_PREFIX: Final = b"$mq9.ROUTED.MSG.SEND."  # the same for a task whose header says why a broker has chosen this mailbox
-BURSTS: Final = (SEND_PREFIX, COMMAND_PREFIX + b"MSG.ACK.")  # consecutive requests are processed together
+# in place of COMMAND_PREFIX, so that no client can use it: the link has written the headers
+FROM_PEER: Final = b"$mq9.IN."
+# the same for a task whose header says why a broker has chosen this mailbox
+ROUTED_PREFIX: Final = b"$mq9.ROUTED.MSG.SEND."
+# consecutive requests are processed together
+BURSTS: Final = (SEND_PREFIX, COMMAND_PREFIX + b"MSG.ACK.")
 PUBLIC_LIST: Final = b"$mq9.AI.PUBLIC.LIST"
 
 # The requests of JetStream. The core knows them, because a reply subject must not be one of them.
@@ -28,7 +31,8 @@ JS_REQUESTS: Final = (JS_API_PREFIX, JS_ACK_PREFIX, JS_FLOW_PREFIX)
 STREAM_PREFIX: Final = b"$js."  # and its name: the address of the mailbox of a stream
 
 # MQTT
-QUEUE_COMMAND_PREFIX: Final = b"$mq9.MQTT."  # in place of COMMAND_PREFIX, so that no client can use it: only these find queues
+# in place of COMMAND_PREFIX, so that no client can use it: only these find queues
+QUEUE_COMMAND_PREFIX: Final = b"$mq9.MQTT."
 
 # Only the broker publishes to these subjects. Otherwise a client could forge announcements of mailboxes.
 BROKER_ONLY: Final = frozenset((PUBLIC_LIST,))

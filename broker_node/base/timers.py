@@ -19,7 +19,8 @@ from mq9.limits import TURN_S
 
 log = logging.getLogger("mq9.timers")
 
-RUN_MAX: Final = 2000  # work of one `run_due`, so that a million timers with the same deadline do not block the loop
+# work of one `run_due`, so that a million timers with the same deadline do not block the loop
+RUN_MAX: Final = 2000
 
 # The function that a timer calls. It may return how much work it did (number of messages).
 Call = Callable[..., int | None]

@@ -103,7 +103,8 @@ def open_tracing() -> Tracing | None:
     except ImportError as failure:
         log.warning("there are no traces, because packages are missing (%s): %s", failure, install_command("otel"))
         return None
-    given = OTELResourceDetector().detect().attributes  # of OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES
+    # of OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES
+    given = OTELResourceDetector().detect().attributes
     resource = Resource.create({SERVICE_NAME: given.get(SERVICE_NAME, "mq9")})
     provider, exporter = TracerProvider(resource=resource, shutdown_on_exit=False), OTLPSpanExporter()
     provider.add_span_processor(BatchSpanProcessor(exporter))

@@ -27,7 +27,8 @@ SECOND_HEADER: Final = "two PROXY headers: each load balancer after the first mu
 WITHOUT_TLS: Final = "TLS handshake failed: the client does not use TLS"
 TLS_HELLO: Final = b"\x16\x03"  # the start of a handshake record
 _PEEK_BYTES: Final = 4096
-_WARNING_S: Final = 10.0  # between two warnings with the same cause: clients retry several times a second
+# between two warnings with the same cause: clients retry several times a second
+_WARNING_S: Final = 10.0
 
 
 class Mismatches:

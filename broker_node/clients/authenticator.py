@@ -96,7 +96,8 @@ class ErrorSchedule:
     """When each network gets the error for wrong credentials. Its size is limited."""
 
     def __init__(self) -> None:
-        self._latest: dict[str, tuple[float, int]] = {}  # network -> time and credentials of its latest error; oldest first
+        # network -> time and credentials of its latest error; oldest first
+        self._latest: dict[str, tuple[float, int]] = {}
 
     def take_turn(self, network: str, credentials: int, now: float) -> bool:
         """Whether a client may get the error now. The credentials of the latest error get it at once: they are no new guess.

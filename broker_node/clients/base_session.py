@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.clients")
 F = TypeVar("F")  # a frame, or a burst of them
 
-LIFE_SIGN_S: Final = 1.0  # between two signs of life to a client that is slowed down; less than the patience of any client
+# between two signs of life to a client that is slowed down; less than the patience of any client
+LIFE_SIGN_S: Final = 1.0
 _VERIFICATION_S: Final = 0.1  # of a password, on a busy processor
 
 
@@ -58,7 +59,8 @@ class BaseSession(ABC, Generic[F]):
     """The state of one connection, as the `ConnectionManager` sees it."""
 
     protocol: ClassVar[str] = "nats"
-    reads_replies_before_end: ClassVar[bool] = True  # if both arrive together: see graceful_close.py
+    # if both arrive together: see graceful_close.py
+    reads_replies_before_end: ClassVar[bool] = True
 
     link: Connection
     _manager: SessionHost
@@ -88,13 +90,16 @@ class BaseSession(ABC, Generic[F]):
     _is_open: bool = False
     _ignores_input: bool = False
     _wrong_credentials: int | None = None  # their hash, if the client has sent wrong credentials
-    _pending_frames: Iterator[F] | None = None  # while reading is paused: the frames that `resume` continues with
-    _is_disconnected: bool = False  # the client has disconnected, and the session processes the rest of its input
+    # while reading is paused: the frames that `resume` continues with
+    _pending_frames: Iterator[F] | None = None
+    # the client has disconnected, and the session processes the rest of its input
+    _is_disconnected: bool = False
     _is_turn_over: bool = False  # the session waits for its next turn, whatever else resumes it
     _pending_bytes: int = 0  # the input among these frames of which the intake does not know yet
     _backlog: bytes = b""  # bytes that the transport delivered although reading was paused
     _active_since_ping: bool = False  # whether bytes arrived since the last ping round
-    _upload: tuple[float, int] | None = None  # since when input arrives in parts, and the bytes of output until then
+    # since when input arrives in parts, and the bytes of output until then
+    _upload: tuple[float, int] | None = None
     _last_active_s: float = field(init=False)
     _deadline_s: float = field(init=False)  # for CONNECT
 
@@ -175,7 +180,8 @@ class BaseSession(ABC, Generic[F]):
         if self._ignores_input:
             return
         if self._pending_frames is not None:
-            self._backlog += data  # reading is paused, but the TLS layer still delivers what it has decrypted
+            # reading is paused, but the TLS layer still delivers what it has decrypted
+            self._backlog += data
             return
         if incomplete_bytes := self.incomplete_bytes:
             self.on_partial_input()

@@ -117,16 +117,19 @@ class Connection(asyncio.Protocol):
     """The transport side of one client."""
 
     _manager: ConnectionHost
-    tls: ssl.SSLContext | None = None  # None: no TLS, or its handshake is before the connection (tls_first.py)
+    # None: no TLS, or its handshake is before the connection (tls_first.py)
+    tls: ssl.SSLContext | None = None
     make_session: Callable[..., Any] | None = None  # the class of its session; None: that for NATS
     login_bytes_max: int = limits.CONNECT_BYTES_MAX
     is_websocket: bool = False
     arrival: Arrival = field(default_factory=Arrival)
     out_bytes: int = 0  # written to the transport
     pending_bytes: int = 0  # in `_out` and in the transport
-    is_stopped: bool = False  # the session must stop processing frames: the connection closes, or many replies wait
+    # the session must stop processing frames: the connection closes, or many replies wait
+    is_stopped: bool = False
     is_closing: bool = False
-    is_held: bool = False  # frames wait until the connection closes, unless there are many: see graceful_close.py
+    # frames wait until the connection closes, unless there are many: see graceful_close.py
+    is_held: bool = False
     on_sent: Callable[[bytes], None] | None = None  # gets the argument of each `send`
     framed_bytes: int = 0  # input of a WebSocket whose frame is not complete yet
     _session: SessionEvents = field(init=False)
@@ -136,17 +139,20 @@ class Connection(asyncio.Protocol):
     _is_handshaking: bool = False
     _out: list[bytes] = field(default_factory=list)  # whole frames that are not written yet
     _is_flush_due: bool = False  # the flusher will write them
-    _paused_bytes: int = 0  # bytes in the transport that the socket has not accepted; 0: the transport accepts writes
+    # bytes in the transport that the socket has not accepted; 0: the transport accepts writes
+    _paused_bytes: int = 0
     _flushed_bytes: int = 0  # bytes that the socket had accepted at the last check of its progress
     _progress_s: float = 0.0  # when `_flushed_bytes` last increased
     _deadline_s: float = 0.0  # when a closing connection is aborted
-    _high_water_bytes: int = limits.READ_PAUSE_PENDING_BYTES  # pending bytes above which `send` checks the limits
+    # pending bytes above which `send` checks the limits
+    _high_water_bytes: int = limits.READ_PAUSE_PENDING_BYTES
 
     # --- Called by the transport ----------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._transport.set_write_buffer_limits(int(self.tls_info() is not None), 0)  # see `on_tls_established`
+        # see `on_tls_established`
+        self._transport.set_write_buffer_limits(int(self.tls_info() is not None), 0)
         address, port = self.arrival.peer(transport)
         self._session, rejection = self._manager.open_session(self, address, port)
         if rejection is not None:
@@ -207,7 +213,8 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self.is_held = False
-        self.flush()  # the transport closes when it has written its buffer, so it must get the queued frames now
+        # the transport closes when it has written its buffer, so it must get the queued frames now
+        self.flush()
         return False
 
     def pause_writing(self) -> None:
@@ -219,7 +226,8 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.pending_bytes -= self._paused_bytes
         self._paused_bytes = 0
-        self._session.on_writable()  # before the next write, so that the broker records what is flushed
+        # before the next write, so that the broker records what is flushed
+        self._session.on_writable()
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -232,7 +240,8 @@ class Connection(asyncio.Protocol):
         self.on_sent = None
         self.is_stopped = not self._session.on_disconnected("client closed" if exc is None else str(exc))
         self._manager.on_connection_closed(self)
-        del self._session  # ends the reference cycle, so that both objects are freed without the garbage collector
+        # ends the reference cycle, so that both objects are freed without the garbage collector
+        del self._session
 
     # --- Called by the session ------------------------------------------------------------------------------------
 
@@ -269,10 +278,12 @@ class Connection(asyncio.Protocol):
             self._out = []
             self.pending_bytes = 0
             self.out_bytes += len(data)
-            self._transport.write(data)  # calls pause_writing, which counts the bytes that the socket does not accept
+            # calls pause_writing, which counts the bytes that the socket does not accept
+            self._transport.write(data)
             if self._raw is not None and self._raw.get_write_buffer_size():
                 self._manager.flusher.added_bytes += len(data)
-                self._watch_progress()  # the TLS layer does not report that encrypted bytes wait below it
+                # the TLS layer does not report that encrypted bytes wait below it
+                self._watch_progress()
         if self.is_stopped and not self.is_closing and self.is_writable:
             self.is_stopped = False
             self._session.resume()
@@ -340,18 +351,21 @@ class Connection(asyncio.Protocol):
             return
         assert self._transport is not None
         if self._is_handshaking:
-            self._transport.abort()  # during the handshake, neither clear text nor encrypted text can be sent
+            # during the handshake, neither clear text nor encrypted text can be sent
+            self._transport.abort()
             return
         if error:
             self._out.append(encoder.error(error))
         self.is_held = False
         self._paused_bytes = 0  # the last frames go to the transport even if the socket is full
         self.flush()
-        self.pending_bytes = self._paused_bytes = self._unsent_bytes()  # the socket may never accept them
+        # the socket may never accept them
+        self.pending_bytes = self._paused_bytes = self._unsent_bytes()
         self._start_closing(self._manager.settings.write_deadline_s if self._paused_bytes else self._manager.timing.linger_s)
         if self._transport.can_write_eof() and (error or lingers or not self._is_quiet()):
             self._transport.write_eof()
-            self._transport.resume_reading()  # and ignore the input, until the client closes its side
+            # and ignore the input, until the client closes its side
+            self._transport.resume_reading()
         else:
             self._transport.close()
         self._session.on_closed(error or "closed")
@@ -470,7 +484,8 @@ class Connection(asyncio.Protocol):
             log.info("closing %s: slow consumer, %d bytes pending", self._session.label, self.pending_bytes)
             self._out.clear()
             self.pending_bytes = 0
-            self.close()  # as nats-server, without an error: after one, some clients do not connect again
+            # as nats-server, without an error: after one, some clients do not connect again
+            self.close()
         elif self.pending_bytes > self._high_water_bytes:
             self.is_stopped = True
 

@@ -19,7 +19,8 @@ class Flusher:
     """Flushes the connections with queued frames when an iteration of the event loop ends, and before and after a commit."""
 
     _hooks: LoopHooks
-    _buffers: Callable[[], dict[Connection, int]]  # the bytes of unsent frames and of incomplete input
+    # the bytes of unsent frames and of incomplete input
+    _buffers: Callable[[], dict[Connection, int]]
     _bytes_max: int  # of all buffers together
     added_bytes: int = 0  # input, and output for full sockets, since the last look at the buffers
     _allowance_bytes: int = 0  # the buffers cannot reach the limit before so much is added

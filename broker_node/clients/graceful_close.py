@@ -18,12 +18,17 @@ from collections.abc import Callable, Collection
 from typing import Any, Final
 
 QUIET_S: Final = 0.05  # in this time, a client sends the requests that its earlier replies cause
-IDLE_S: Final = 0.25  # how long the broker waits for a request, because the safest moment is that of a reply
+# how long the broker waits for a request, because the safest moment is that of a reply
+IDLE_S: Final = 0.25
 READ_S: Final = 0.4  # how long it reads a client that does not become quiet
-WAIT_S: Final = 0.25  # for a reply that may never come: that of another client, or of a request that waits for messages
-REPLY_S: Final = 3.0  # for any other reply: longer than a change of leader, and shorter than the 10 s of `docker stop`
-PATIENCE: Final = 4  # times IDLE_S: for the last replies of a client that shows no sign of having read them
-_OPEN_MAX: Final = 10_000  # requests; of more, only the latest ones are remembered, whose replies come last
+# for a reply that may never come: that of another client, or of a request that waits for messages
+WAIT_S: Final = 0.25
+# for any other reply: longer than a change of leader, and shorter than the 10 s of `docker stop`
+REPLY_S: Final = 3.0
+# times IDLE_S: for the last replies of a client that shows no sign of having read them
+PATIENCE: Final = 4
+# requests; of more, only the latest ones are remembered, whose replies come last
+_OPEN_MAX: Final = 10_000
 
 
 async def end_requests(requests: Collection[asyncio.Future[Any]], idle_s: float) -> None:

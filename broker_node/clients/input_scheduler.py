@@ -67,7 +67,8 @@ class InputScheduler:
         self._schedule()
         try:
             clients.popleft().on_next_turn()
-            while clients and 0 < self._used_s.get(user, 0.0) < ACCOUNT_TURN_S:  # they have little input
+            # they have little input
+            while clients and 0 < self._used_s.get(user, 0.0) < ACCOUNT_TURN_S:
                 clients.popleft().on_next_turn()
         finally:
             if clients:

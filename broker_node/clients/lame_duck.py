@@ -21,7 +21,8 @@ log = logging.getLogger("mq9.clients")
 T = TypeVar("T")
 
 CLOSE_INTERVAL_S_MAX: Final = 0.25  # between two clients of a lame duck, however few there are
-CLOSE_INTERVAL_S_MIN: Final = 0.01  # many clients close in groups, because each wait takes about a millisecond
+# many clients close in groups, because each wait takes about a millisecond
+CLOSE_INTERVAL_S_MIN: Final = 0.01
 
 
 def closing_groups(clients: Collection[T], whole_s: float) -> tuple[float, list[list[T]]]:
@@ -103,7 +104,8 @@ class LameDuck:
         manager.is_rejecting_new = True
         manager.info["connect_urls"] = urls
         manager.broadcast_lame_duck()
-        observe_clients(manager, WAIT_S)  # most replies need the other brokers, so the clients should not wait for them
+        # most replies need the other brokers, so the clients should not wait for them
+        observe_clients(manager, WAIT_S)
         self._closing = asyncio.create_task(close_clients(manager, lambda: True))
 
     def stop(self) -> None:

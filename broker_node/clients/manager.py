@@ -40,7 +40,8 @@ log = logging.getLogger("mq9.clients")
 __all__ = ["ConnectionManager", "Timing"]  # `Timing` is a parameter of the manager
 
 PINGS_PER_TICK: Final = 100  # or more, if there are more than 24,000 clients
-WRITES_AT_ONCE: Final = 20  # to all clients: in one iteration of the event loop, which they delay by half a millisecond
+# to all clients: in one iteration of the event loop, which they delay by half a millisecond
+WRITES_AT_ONCE: Final = 20
 EXAMINED_AT_ONCE: Final = 1000  # the same for examining them
 
 
@@ -67,7 +68,8 @@ class ConnectionManager:
         self.auth_errors = ErrorSchedule()
         self.mismatches = Mismatches(clock)
         self.traffic = Traffic()
-        self.timers = TimerHeap(on_earlier=ignore_result, on_damaged=ignore_result)  # run by `sweep`
+        # run by `sweep`
+        self.timers = TimerHeap(on_earlier=ignore_result, on_damaged=ignore_result)
         memory = settings.max_memory or available_bytes()
         self.flusher = Flusher(hooks, self._buffers, int(memory * limits.BUFFER_MEMORY_SHARE))
         broker.commit.flush_output = self.flusher.flush
@@ -79,17 +81,21 @@ class ConnectionManager:
         self.handshakes: dict[Handshake, None] = {}  # connections without a session, oldest first
         self.max_connections = settings.max_connections
         self.info: dict[str, object] = {}  # the fields of INFO that are the same for all clients
-        self.websockets: Mapping[str, str] = {}  # for each address in `connect_urls`, the one for WebSocket clients
+        # for each address in `connect_urls`, the one for WebSocket clients
+        self.websockets: Mapping[str, str] = {}
         self.is_rejecting_new = False  # new clients get an error, and connect to another server
         self._unauthenticated_by_network: dict[str, dict[int, AnySession]] = {}  # oldest first
         self._connections = Shares(settings.max_connections)  # of clients with an account
-        self.subscriptions = Shares(memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES)  # of all clients
+        # of all clients
+        self.subscriptions = Shares(memory * limits.BUFFER_MEMORY_SHARE // limits.SUBSCRIPTION_BYTES)
         self.turns = InputScheduler(hooks, self._connections)
-        self.new_tally: Callable[[], Tally | None] = lambda: None  # for a new session; only a cluster moves connections
+        # for a new session; only a cluster moves connections
+        self.new_tally: Callable[[], Tally | None] = lambda: None
         self._last_id = 0
         self._has_rejected = False  # a client, because all places are taken
         self._next_ping_round_s = self._next_life_sign_s = 0.0
-        self._to_examine: list[int] = []  # ids of the sessions that are not examined yet in this round
+        # ids of the sessions that are not examined yet in this round
+        self._to_examine: list[int] = []
 
     # --- Connections open and close -------------------------------------------------------------------------------
 
@@ -188,7 +194,8 @@ class ConnectionManager:
             quotas.add(Principal(old), Use(connections=-1))
         if account.name:
             room = quotas.room(account, "connections")
-            self._connections.limit = self.max_connections  # it depends on the limit of file descriptors
+            # it depends on the limit of file descriptors
+            self._connections.limit = self.max_connections
             is_full = room <= 0
             if room == math.inf and not self._connections.has_room(account.name):
                 is_full = True
@@ -196,7 +203,8 @@ class ConnectionManager:
             if is_full and not has_place:
                 session.refuse(Refusal.TOO_MANY_CONNECTIONS)
                 if self.broker.audit is not None:
-                    name = account.name if account.name != session.network else ""  # without access control, networks have quotas
+                    # without access control, networks have quotas
+                    name = account.name if account.name != session.network else ""
                     self.broker.audit.add_refusal(Actor(name, "", session.address), "CONNECT", result="LIMIT_EXCEEDED")
                 return False
             self._connections.add(account.name)
@@ -298,7 +306,8 @@ class ConnectionManager:
             self._next_ping_round_s = now + self.settings.ping_interval_s / 8
             self._to_examine = list(self.sessions)
         if self._to_examine:
-            share = self.timing.tick_s / self.settings.ping_interval_s  # of all pings, if they came at a constant rate
+            # of all pings, if they came at a constant rate
+            share = self.timing.tick_s / self.settings.ping_interval_s
             self._ping_silent(max(PINGS_PER_TICK, int(2 * share * len(self.sessions))))
 
     def _ping_silent(self, pings: int) -> None:

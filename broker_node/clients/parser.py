@@ -134,7 +134,8 @@ class Parser:
     def _resume(self, data: bytes) -> Generator[Frame, None, int]:
         """Complete the frame of the previous chunk, or parse the CONNECT. Returns the position after it."""
         position = 0
-        if not (self._connected or self._line) and data.startswith(b"AMQP"):  # this greeting has no line end
+        # this greeting has no line end
+        if not (self._connected or self._line) and data.startswith(b"AMQP"):
             raise ProtocolError(WRONG_PORT)
         if not self._connected or self._line:
             position = yield from self._parse_line(data, 0)

@@ -33,7 +33,8 @@ class SessionAccess:
         self.identity: Identity = ANONYMOUS
         self.access: ClientAccess | None = None  # None: the client may do everything
         uses_nkeys = control.policy is not None and control.policy.identities.uses_nkeys
-        self.nonce = secrets.token_urlsafe(11) if uses_nkeys else ""  # a client with an nkey signs it
+        # a client with an nkey signs it
+        self.nonce = secrets.token_urlsafe(11) if uses_nkeys else ""
         self._control = control
         self._address = address
         self._clock = clock
@@ -68,7 +69,8 @@ class SessionAccess:
     def end(self) -> None:
         """The session has closed."""
         self._cancel_timer()
-        self._on_changed = lambda: None  # ends a reference cycle, so that the buffers of the session are freed at once
+        # ends a reference cycle, so that the buffers of the session are freed at once
+        self._on_changed = lambda: None
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -105,6 +107,7 @@ class SessionAccess:
                 sub.may_receive = lambda subject: access.decide("subscribe", subject).is_permitted
         self._limit(decision.valid_until_ms)
         if not decision.is_permitted and (sub.subject.startswith(INBOX_PREFIX) or tenant_of_inbox(sub.subject)):
-            sub.may_receive = lambda _: False  # the client gets only the replies to its own mq9 requests, which need no grant
+            # the client gets only the replies to its own mq9 requests, which need no grant
+            sub.may_receive = lambda _: False
             return True
         return decision.is_permitted

@@ -21,8 +21,10 @@ class SessionState(msgspec.Struct, kw_only=True):
     options: ConnectOptions  # without credentials
     dialect: Dialect
     chosen_tenant: str
-    subscriptions: list[tuple[Subscribe, int]]  # each with the number of messages after which it ends, or 0
-    waits: list[Publish]  # commands that have no reply yet. In a tenant, they have their full addresses
+    # each with the number of messages after which it ends, or 0
+    subscriptions: list[tuple[Subscribe, int]]
+    # commands that have no reply yet. In a tenant, they have their full addresses
+    waits: list[Publish]
     proxied: tuple[str, int] | None = None  # see `Arrival`
 
 

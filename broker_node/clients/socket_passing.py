@@ -65,7 +65,8 @@ class UnixSockets:
         self._manager = manager
         self._directory = ""
         self._receiver: socket.socket | None = None
-        self._opening: set[asyncio.Task[object]] = set()  # the event loop keeps only weak references
+        # the event loop keeps only weak references
+        self._opening: set[asyncio.Task[object]] = set()
 
     def own_path(self) -> str:
         if self._receiver is None:
@@ -108,7 +109,8 @@ class UnixSockets:
             data, descriptors, _, _ = socket.recv_fds(receiver, STATE_BYTES_MAX, 1)
         except BlockingIOError:
             return
-        for descriptor in descriptors:  # none, if this process has too many open files: then the client must reconnect
+        # none, if this process has too many open files: then the client must reconnect
+        for descriptor in descriptors:
             passed = socket.socket(fileno=descriptor)
             make = partial(PassedConnection, self._manager, msgspec.msgpack.decode(data, type=SessionState))
             task = asyncio.create_task(asyncio.get_running_loop().connect_accepted_socket(make, passed))

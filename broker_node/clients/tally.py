@@ -17,7 +17,8 @@ if TYPE_CHECKING:
     from broker_node.clients.session import Session
 
 ROUND: Final = 200  # requests between two looks at the counts
-OPEN_MAX: Final = 4096  # requests without a reply. A connection with more does not move, so that a tally stays small
+# requests without a reply. A connection with more does not move, so that a tally stays small
+OPEN_MAX: Final = 4096
 
 
 class TallyHost(Protocol):
@@ -45,7 +46,8 @@ class Tally:
     tried_s: float = -math.inf  # when the broker has last tried to move the connection
     total: int = 0
     counts: dict[str, int] = field(default_factory=dict)  # by broker
-    open: dict[bytes, float] = field(default_factory=dict)  # by reply subject: when the request has arrived
+    # by reply subject: when the request has arrived
+    open: dict[bytes, float] = field(default_factory=dict)
 
     def on_frame(self, session: Session, frame: Frame | list[Publish]) -> bool:
         """Returns whether the session must process the frame. A burst counts as one request, because it costs about as much."""
@@ -64,7 +66,8 @@ class Tally:
     def _count(self, session: Session, subject: bytes) -> None:
         tenant = session.tenant
         leader = self._host.leader_for(subject if tenant is None else tenant.subject(subject))
-        weight = 2 if subject.startswith(DONE_PREFIX) else 1  # the delivery before it had no request
+        # the delivery before it had no request
+        weight = 2 if subject.startswith(DONE_PREFIX) else 1
         self.counts[leader] = self.counts.get(leader, 0) + weight
         self.total += weight
         if self.total % ROUND < weight or self.is_full:

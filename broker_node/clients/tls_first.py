@@ -58,7 +58,8 @@ class NatsTlsFirst(TlsFirst):
                 await self._pass_on(partial(Connection, manager, self._context))
                 return
         elif not await peek_within(self._plain, self._timeout_s / 2):
-            manager.mismatches.report(self._peer[0], EXPECTS_TLS_FIRST)  # now, because the client may give up first
+            # now, because the client may give up first
+            manager.mismatches.report(self._peer[0], EXPECTS_TLS_FIRST)
             if not await peek_within(self._plain, self._timeout_s / 2):
                 self._plain.send(encoder.error(EXPECTS_TLS_FIRST))
                 return

@@ -86,7 +86,8 @@ class WebSocketConnection(asyncio.Protocol):
         self._connection.connection_made(_Transport(self, self._raw))
 
     def data_received(self, data: bytes) -> None:
-        if self._is_new and data.startswith(_MQTT_CONNECT):  # the parser of HTTP would wait for the end of a line
+        # the parser of HTTP would wait for the end of a line
+        if self._is_new and data.startswith(_MQTT_CONNECT):
             log.info("a client from %s sent MQTT without WebSocket to a port for WebSocket", self._network)
             self._raw.abort()
             return
@@ -119,7 +120,8 @@ class WebSocketConnection(asyncio.Protocol):
         del self._input[:position]
         self._manager.turns.on_used(self._network, clock.monotonic_s() - start_s)
         if content:
-            self._connection.data_received(b"".join(content))  # together, because each call is a turn of the session
+            # together, because each call is a turn of the session
+            self._connection.data_received(b"".join(content))
         self._flush()
         if not self._is_lingering and (self._frames.handshake_exc is not None or self._frames.close_expected()):
             self._raw.close()
@@ -146,7 +148,8 @@ class WebSocketConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._has_ended = True
-        return self.is_waiting or self._end_input()  # True: the socket stays open until the input is processed
+        # True: the socket stays open until the input is processed
+        return self.is_waiting or self._end_input()
 
     def _end_input(self) -> bool:
         stays_open = self._connection.eof_received()  # first, because it writes the last replies

@@ -157,7 +157,8 @@ class ClusterNode:
         }
         self._backlog = LinkBacklog(clock, broker.hooks, _close_after_bug)
         self._handlers["forwards"] = self._on_forwards
-        for name in ("gone", "subs", "credits"):  # these must not overtake the requests of their clients
+        # these must not overtake the requests of their clients
+        for name in ("gone", "subs", "credits"):
             self._handlers[name] = partial(self._backlog.add, partial(self._unless_closed, self._handlers[name]))
 
     # --- Life -----------------------------------------------------------------------------------------------------
@@ -236,12 +237,14 @@ class ClusterNode:
         if self._broker.audit is not None:
             self._broker.audit.report_omitted()
         await asyncio.sleep(NOTICE_S)
-        await self._peer_statuses.wait_for_peers(Standing.CLOSED)  # then it is known what their clients received from here
+        # then it is known what their clients received from here
+        await self._peer_statuses.wait_for_peers(Standing.CLOSED)
         await self._wait_until_settled()
         for partition in self.router.partitions():
             partition.save_parts()
         for leader in list(self.replicator.leaders.values()):
-            self.replicator.close_for_hand_over(leader)  # a partition that closes stages its newest leases and audit events
+            # a partition that closes stages its newest leases and audit events
+            self.replicator.close_for_hand_over(leader)
         await self._wait_until_settled()
         self._peer_statuses.set_stage(Standing.SETTLED)
         await self._peer_statuses.wait_for_peers(Standing.SETTLED)
@@ -447,10 +450,12 @@ class ClusterNode:
 
     def link(self, node: str) -> Link | None:
         link = self.peers.link(node)
-        return None if link in self._peer_statuses.settled else link  # a request on it could end with an unknown outcome
+        # a request on it could end with an unknown outcome
+        return None if link in self._peer_statuses.settled else link
 
     def shortage(self, slot: int | None = None) -> str:
-        return self._shortages.cause(slot) if self.session.lease_lasts() else ""  # otherwise the view may be old
+        # otherwise the view may be old
+        return self._shortages.cause(slot) if self.session.lease_lasts() else ""
 
     def may_serve(self) -> bool:
         return self.session.lease_holds()

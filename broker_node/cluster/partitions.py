@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.cluster")
 
-COLLECT_AFTER_S: Final = 60.0  # a collection of all objects stops a large broker for a tenth of a second, so many slots share one
+# a collection of all objects stops a large broker for a tenth of a second, so many slots share one
+COLLECT_AFTER_S: Final = 60.0
 AGENTS_LOADED_PER_S: Final = 5000  # by a broker under load; an idle one is several times as fast
 
 
@@ -104,7 +105,8 @@ class ServedPartitions:
             on_damaged(failure)
             return
         self._broker.registry.load_shard(shard, on_damaged, leader.has_intact_replica)
-        if leader.damage is not None and leader.has_intact_replica():  # else clients learn that damaged agents do not exist
+        # else clients learn that damaged agents do not exist
+        if leader.damage is not None and leader.has_intact_replica():
             self._broker.registry.unload_shard(shard)
             partition.close()
             return

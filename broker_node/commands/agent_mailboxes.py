@@ -37,7 +37,8 @@ def create_missing(request: Request, run: Callable[[Request], None], reject: Don
     def on_owner(owner: MailboxOwner | None) -> None:
         try:
             partition.check_open()
-            if partition.mailboxes.lookup(address) is None:  # a request at the same time may have created it
+            # a request at the same time may have created it
+            if partition.mailboxes.lookup(address) is None:
                 if owner is None:
                     reject(None)
                     return

@@ -25,11 +25,14 @@ from mq9.errors import Mq9Error
 class Uses(msgspec.Struct, array_like=True):
     """The mailbox and the agent that have one text as address and as name. Brokers send it: append fields with defaults."""
 
-    order: int | None = None  # grows with the time at which the mailbox was created; None: there is no mailbox
+    # grows with the time at which the mailbox was created; None: there is no mailbox
+    order: int | None = None
     is_implicit: bool = False  # the broker has created it, or a client after an agent had this name
     agent: str = ""  # see Definition
-    registered: tuple[int, str] | None = None  # since when the agent has its address, and this address
-    held: tuple[int, str, int] | None = None  # the same for a stopped agent, and when it has stopped
+    # since when the agent has its address, and this address
+    registered: tuple[int, str] | None = None
+    # the same for a stopped agent, and when it has stopped
+    held: tuple[int, str, int] | None = None
 
     def claims(self, text: str) -> list[tuple[int, str]]:
         """The addresses to which the text could lead, each with its time."""

@@ -32,13 +32,15 @@ class Audit:
 
     def __init__(self, clock: Clock, policy: Policy | None, partitions: Callable[[], Collection[Partition]]) -> None:
         """`policy` is the access document at the start."""
-        self.relay: Callable[[AuditEvent, Done | None], None] | None = None  # gets all events of a broker without storage
+        # gets all events of a broker without storage
+        self.relay: Callable[[AuditEvent, Done | None], None] | None = None
         self._clock = clock
         self._document = policy.text if policy is not None else ""
         self._partitions = partitions
         self._refusals: Counter[str] = Counter()  # in this minute, by the network of the client
         self._minute_ends_s = 0.0
-        self._waiting: deque[AuditEvent] = deque(maxlen=AUDIT_EVENTS_PER_ROW)  # while this broker serves no partition
+        # while this broker serves no partition
+        self._waiting: deque[AuditEvent] = deque(maxlen=AUDIT_EVENTS_PER_ROW)
 
     def add(self, event: AuditEvent, partition: Partition | None = None) -> None:
         """Add an event without a change. `partition`: that of the mailbox or the agent."""

@@ -19,7 +19,8 @@ from mq9.policy.checks import INJECTION, UNCHECKED, Action, Check, Finding, summ
 
 _A2A_FIELDS: Final = frozenset(("protocolVersion", "supportedInterfaces", "preferredTransport", "defaultInputModes", "skills"))
 _INSTANCE_CHARS: Final = 16
-_OVERLAP_CHARS: Final = 200  # of two texts for the model, so that a sentence is complete in one of them
+# of two texts for the model, so that a sentence is complete in one of them
+_OVERLAP_CHARS: Final = 200
 
 
 def check_addresses(fields: dict[str, Any]) -> None:
@@ -56,7 +57,8 @@ def _screened_fields(body: AgentBody, *, is_report: bool) -> dict[str, Any]:
     fields = {**body.fields, RESTRICTED: msgspec.json.decode(body.restricted or b"{}")}
     instance = fields.get("instance")
     if isinstance(instance, str) and len(instance) == _INSTANCE_CHARS:
-        del fields["instance"]  # the random id of a client can look like the number of a credit card
+        # the random id of a client can look like the number of a credit card
+        del fields["instance"]
     if is_report:
         fields.pop("name", None)  # it has passed, and a heartbeat must not wait for the model
     return fields

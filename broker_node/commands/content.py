@@ -21,7 +21,8 @@ from mq9.limits import PAYLOAD_BYTES_HARD_MAX, POLICY_SEARCH_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.policy.checks import INJECTION, Action, Check, Checks, Finding, is_sealed_value
 
-_PIECE_CHARS: Final = POLICY_SEARCH_BYTES_MAX // 4  # one search reads so many characters of any kind
+# one search reads so many characters of any kind
+_PIECE_CHARS: Final = POLICY_SEARCH_BYTES_MAX // 4
 _OVERLAP_CHARS: Final = 512
 
 

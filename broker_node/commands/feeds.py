@@ -22,22 +22,28 @@ from mq9.protocol.message import Fetched, StoredMessage, shifted
 
 FEED_PREFIX: Final = b"$mq9.MQTT."  # in place of `$mq9.AI.`
 FEED_FETCH: Final = FEED_PREFIX + b"MSG.FETCH."
-FOUND: Final = b"NATS/1.0 200\r\n\r\n"  # the header of a reply with a list of `Fetched` in MessagePack. An error has none
+# the header of a reply with a list of `Fetched` in MessagePack. An error has none
+FOUND: Final = b"NATS/1.0 200\r\n\r\n"
 _NO_MESSAGE: Final = StoredMessage(create_ms=0, expires_ms=0, header=b"", key=b"", tags=b"", reply=b"", payload=b"")
 
 
 class FeedFetch(msgspec.Struct, omit_defaults=True):
     """The body of the request, in JSON."""
 
-    feed: int = 0  # a number that the connection uses for one subscription. Its request that waits gets an empty reply
+    # a number that the connection uses for one subscription. Its request that waits gets an empty
+    # reply
+    feed: int = 0
     group: str = ""
     tiers: int = 0  # bit n: include tier n
     limit: int = 1
     waits: bool = False
-    after: tuple[int, ...] = (0,) * TIERS  # without a group: the last id of each tier that the client has
+    # without a group: the last id of each tier that the client has
+    after: tuple[int, ...] = (0,) * TIERS
     stamp: tuple[int, ...] = ()  # of the connection, if the group belongs to its session
     asks_end: bool = False  # the reply is one empty message with the last id of the mailbox
-    room: int = 0  # of a consumer that takes turns with others: how many messages it can get without an acknowledgement
+    # of a consumer that takes turns with others: how many messages it can get without an
+    # acknowledgement
+    room: int = 0
     mailbox_id: int = 0  # a later mailbox with the same address counts as missing
 
 

@@ -77,7 +77,8 @@ def _check_command(request: Request, access: ClientAccess) -> None:
         _check_create(request, access)
     elif command.scope is Scope.BROKER and command.grant_object == AGENTS:
         visibility_of(access)  # a grant for some agents is enough
-    elif request.prefix and command.name in ("MAILBOX.LS", "TASK.FIND"):  # they list only addresses with this prefix
+    elif request.prefix and command.name in ("MAILBOX.LS", "TASK.FIND"):
+        # they list only addresses with this prefix
         access.check(Permission.RECEIVE, f"{request.prefix}>".encode())
     else:
         _check_object(request, access, command.permission)
@@ -91,7 +92,8 @@ def _check_object(request: Request, access: ClientAccess, needed: Permission) ->
     if where.startswith(HIDDEN_PREFIX):  # no grant opens the session of an MQTT client
         raise access.forbidden(needed, where)
     is_permitted, granted = decision.is_permitted, needed
-    if decision.is_conditional and command.name != "OBJECT.PUT":  # only its handler knows the size of the whole file
+    # only its handler knows the size of the whole file
+    if decision.is_conditional and command.name != "OBJECT.PUT":
         is_permitted = access.is_message_permitted(decision, len(request.payload), _priority(request))
     if not is_permitted and command.is_for_receivers:
         granted = Permission.RECEIVE

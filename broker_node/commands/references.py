@@ -51,7 +51,8 @@ class _Value(msgspec.Struct, forbid_unknown_fields=True):
 
 
 _values: Final = msgspec.json.Decoder(_Value)
-OnFiles = Callable[[tuple[Link, ...], tuple[bytes, ...]], None]  # gets links, and beginnings for the content policy
+# gets links, and beginnings for the content policy
+OnFiles = Callable[[tuple[Link, ...], tuple[bytes, ...]], None]
 
 
 class Named(NamedTuple):
@@ -257,7 +258,8 @@ def _check_listed(request: Request, value: bytes, links: tuple[Link, ...]) -> No
                     raise error("INVALID_REQUEST", reason="mq9-files must name each file to which the value refers")
         return dict(pairs)
 
-    with suppress(ValueError, RecursionError):  # it is sealed, or longer than the policy reads; the lines can reject both
+    # it is sealed, or longer than the policy reads; the lines can reject both
+    with suppress(ValueError, RecursionError):
         json.loads(value, object_pairs_hook=on_object)
 
 

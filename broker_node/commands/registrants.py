@@ -18,7 +18,8 @@ from mq9.limits import AGENT_LEASE_CHARS_MAX, AGENT_LEASE_CHARS_MIN
 from mq9.protocol.agent_names import LEASE_HEADER
 from mq9.protocol.headers import value
 
-PREFIXED: Final = "mq9-prefixed"  # a header: the broker of the client has added the prefix of a tenant to the name of the agent
+# a header: the broker of the client has added the prefix of a tenant to the name of the agent
+PREFIXED: Final = "mq9-prefixed"
 
 
 def names_of(request: Request) -> Names:

@@ -24,7 +24,8 @@ def count_same(partition: Partition, client: Client, route: Route, burst: list[P
     mailbox = partition.mailboxes.lookup(route.argument)
     match failure:
         case CapacityError() if mailbox is not None:
-            size = len(rejected.header) + len(rejected.payload)  # there may be room for a smaller message
+            # there may be room for a smaller message
+            size = len(rejected.header) + len(rejected.payload)
         case NotFound() if mailbox is None:
             size = 0
         case Forbidden() if _is_never_permitted(client, route):

@@ -47,9 +47,11 @@ from mq9.protocol.priority import WORDS
 from mq9.protocol.replies import OK, stream_parts
 from mq9.settings import Settings
 
-_REQUEST: Final = b"\1"  # begins the idempotency ids of requests, which thus differ from those of messages
+# begins the idempotency ids of requests, which thus differ from those of messages
+_REQUEST: Final = b"\1"
 _ALL_TIMED: Final = 1000  # the first requests of a broker are all timed
-_TIMED_EACH: Final = 8  # later, one of this many is timed and counted this many times, because it costs 5 % of a SEND
+# later, one of this many is timed and counted this many times, because it costs 5 % of a SEND
+_TIMED_EACH: Final = 8
 
 
 class Scope(Enum):
@@ -88,15 +90,18 @@ class Command(NamedTuple):
     permission: Permission | None  # None: everybody may use the command
     grant_object: bytes = b""  # what grants name instead of a mailbox
     repeat: Repeat = Repeat.NEVER
-    dialect: Dialect = Dialect.UNKNOWN  # the dialect of clients that use this command first; UNKNOWN: both have it
+    # the dialect of clients that use this command first; UNKNOWN: both have it
+    dialect: Dialect = Dialect.UNKNOWN
     is_for_receivers: bool = False  # clients with the permission to receive may use the command too
     has_sends: bool = False  # the body can contain messages for other mailboxes
     is_long_poll: bool = False  # may wait for messages, and is dropped when its client disconnects
     durations: str = ""  # the histogram of the time until the reply: a field of `Counters`
-    error_fields: Mapping[str, object] = {}  # added to every error reply, because clients read them without a check
+    # added to every error reply, because clients read them without a check
+    error_fields: Mapping[str, object] = {}
     name: str = ""  # in the audit log
     burst: type[RequestBurst] | None = None  # processes consecutive requests together
-    reject: Callable[[Request, Mq9Error], None] | None = None  # sends an error in another form than that of mq9
+    # sends an error in another form than that of mq9
+    reject: Callable[[Request, Mq9Error], None] | None = None
 
 
 class Route(NamedTuple):
@@ -184,7 +189,7 @@ class Request:
 
     __slots__ = ("argument", "author", "broker", "client", "command", "deadline_s", "event", "header", "is_authorized",
                  "is_v1", "may_reply", "owner_hash", "partition", "payload", "reply_to", "slot", "span", "started_s",
-                 "subject")  # fmt: skip
+                 "subject")
 
     partition: Partition  # set before the handler runs; commands of Scope.BROKER have none
     names: Names = NO_TENANT  # on the broker of the client: see tenants.py
@@ -195,7 +200,8 @@ class Request:
         self.broker = broker
         self.client = client
         access = client.access
-        self.author = None if access is None else access.author  # also when the client has disconnected
+        # also when the client has disconnected
+        self.author = None if access is None else access.author
         self.is_authorized = access is None  # with access control, see gate.py
         self.subject, self.command, self.argument, self.owner_hash = route
         self.reply_to = reply_to
@@ -204,12 +210,15 @@ class Request:
         self.slot = -1  # set in a cluster, when the request is located
         commands = broker.counters.commands
         is_timed = self.command.durations and (commands < _ALL_TIMED or not commands % _TIMED_EACH)
-        self.started_s = broker.clock.monotonic_s() if is_timed else 0.0  # 0: the time is not counted
-        self.deadline_s = 0.0  # how long the request may wait for a broker that serves its slot; 0: it does not wait
+        # 0: the time is not counted
+        self.started_s = broker.clock.monotonic_s() if is_timed else 0.0
+        # how long the request may wait for a broker that serves its slot; 0: it does not wait
+        self.deadline_s = 0.0
         self.span: RequestSpan | None = None  # of a traced request
         self.event: AuditEvent | None = None  # for the audit log, until that has it
         self.is_v1 = False  # the reply is in the v1 dialect
-        self.may_reply: Callable[[], bool] | None = None  # of a request that waits: whether its client still has the grant
+        # of a request that waits: whether its client still has the grant
+        self.may_reply: Callable[[], bool] | None = None
         required = self.command.dialect
         if required:
             client.dialect = client.dialect or required
@@ -405,7 +414,8 @@ class Request:
             return self.command.repeat is Repeat.ALWAYS
         try:
             options = parse_send_headers(self.header) if self.header else NO_OPTIONS
-            return bool(options.idempotency_id) and not options.signal  # which may have no id of its own
+            # which may have no id of its own
+            return bool(options.idempotency_id) and not options.signal
         except Mq9Error:
             return True  # every broker rejects it
 
@@ -424,7 +434,8 @@ class RequestBurst(ABC):
     slot: int
     started_s: float
     event: AuditEvent | None = None  # one for the whole burst
-    author: Author | None = field(init=False)  # with access control, the idempotency ids belong to this user
+    # with access control, the idempotency ids belong to this user
+    author: Author | None = field(init=False)
 
     is_long_poll: ClassVar = False
 
@@ -464,7 +475,8 @@ class RequestBurst(ABC):
     def _on_stored(self, failure: Mq9Error | None, first_id: int, burst: list[Publish]) -> None:
         """The changes are durable, or have failed."""
         if failure is None:
-            if self.event is not None and self.broker.audit is not None:  # nothing has changed on the disk
+            # nothing has changed on the disk
+            if self.event is not None and self.broker.audit is not None:
                 self.broker.audit.add(self.event)
             self.reply(burst, first_id)
             return

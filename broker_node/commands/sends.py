@@ -25,7 +25,8 @@ from mq9.protocol.address import new_secret, split_token
 from mq9.protocol.headers import with_task
 from mq9.protocol.requests import SendItem, decode
 
-_KEPT_HEADERS: Final = (b"mq9-context", b"mq9-schedule", b"mq9-cleanup")  # in the JSON of a dead letter that returns
+# in the JSON of a dead letter that returns
+_KEPT_HEADERS: Final = (b"mq9-context", b"mq9-schedule", b"mq9-cleanup")
 
 
 class RedriveRequest(msgspec.Struct):
@@ -128,7 +129,8 @@ def with_copy(request: Request, mailbox: Mailbox, message: NewMessage) -> list[T
 
 def offer_of(origin: Origin, request: Request, mailbox: Mailbox, item: SendItem) -> Offer:
     """The prepared message of an item. Raises an Mq9Error."""
-    if has_line_end(item.to):  # a message for a quarantine has the address in a header, and nobody looks for this mailbox
+    # a message for a quarantine has the address in a header, and nobody looks for this mailbox
+    if has_line_end(item.to):
         raise error("INVALID_ADDRESS", reason="an address in sends contains a line end")
     address, author = split_token(item.to.encode())[0], request.author
     offer = Offer(origin, mailbox, address, headers_block(item.headers), b"", item_payload(item), author=author, request=request)

@@ -85,7 +85,8 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"MAILBOX", b"INFO"): Command(mailbox_info.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"MAILBOX", b"UPDATE"): Command(mailbox_update.handle, _S.ADDRESS, _P.MANAGE, repeat=_R.ALWAYS),
     (b"MAILBOX", b"LS"): Command(mailbox_ls.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
-    (b"MAILBOX", b"MATCH"): Command(mailbox_match.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # grants select its results
+    # grants select its results
+    (b"MAILBOX", b"MATCH"): Command(mailbox_match.handle, _S.BROKER, None, repeat=_R.ALWAYS),
     (b"MAILBOX", b"REMOVE"): Command(mailbox_remove.handle, _S.ADDRESS, _P.MANAGE),
     (b"MAILBOX", b"PURGE"): Command(mailbox_purge.handle, _S.ADDRESS, _P.MANAGE),
     (b"GROUP", b"REMOVE"): Command(group_remove.handle, _S.ADDRESS, _P.RECEIVE),
@@ -126,24 +127,29 @@ COMMANDS: Final[dict[tuple[bytes, bytes], Command]] = {
     (b"TASK", b"MOVE"): Command(task_move.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
     (b"TASK", b"LIST"): Command(task_list.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"TASK", b"COUNT"): Command(task_count.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),
-    (b"TASK", b"BULK"): Command(task_bulk.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),  # and the grant for its action
+    # and the grant for its action
+    (b"TASK", b"BULK"): Command(task_bulk.handle, _S.ADDRESS, _P.RECEIVE, repeat=_R.ALWAYS),
     (b"TASK", b"FIND"): Command(task_find.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
     (b"TASK", b"FLOWS"): Command(task_flows.handle, _S.BROKER, _P.RECEIVE, b"$mailboxes", _R.ALWAYS),
     (b"TASK", b"DELETE"): Command(task_delete.handle, _S.ADDRESS_AND_ID, _P.MANAGE, repeat=_R.WITH_ID),
     (b"TASKGROUP", b"CREATE"): Command(taskgroup_create.handle, _S.ADDRESS, _P.SEND, repeat=_R.WITH_ID),
     (b"TASKGROUP", b"GET"): Command(taskgroup_get.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS, is_long_poll=True),
     (b"TASKGROUP", b"CANCEL"): Command(taskgroup_cancel.handle, _S.ADDRESS_AND_ID, _P.SEND, repeat=_R.ALWAYS),
-    (b"WAIT", b"END"): Command(wait_end.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),  # it concerns only the own connection
+    # it concerns only the own connection
+    (b"WAIT", b"END"): Command(wait_end.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),
     (b"OBJECT", b"PUT"): Command(object_put.handle, _S.ADDRESS, _P.SEND, repeat=_R.ALWAYS, is_for_receivers=True),
-    (b"OBJECT", b"GET"): Command(object_get.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),  # the id is the permission
+    # the id is the permission
+    (b"OBJECT", b"GET"): Command(object_get.handle, _S.ADDRESS, None, repeat=_R.ALWAYS),
     (b"AGENT", b"REGISTER"): Command(agent_register.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
     (b"AGENT", b"REPORT"): Command(agent_report.handle, _S.AGENT, _P.MANAGE, b"$agents", _R.ALWAYS),
-    (b"AGENT", b"KEEPALIVE"): Command(agent_keepalive.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # leaders check each agent
+    # leaders check each agent
+    (b"AGENT", b"KEEPALIVE"): Command(agent_keepalive.handle, _S.BROKER, None, repeat=_R.ALWAYS),
     (b"AGENT", b"UNREGISTER"): Command(agent_unregister.handle, _S.AGENT, _P.MANAGE, b"$agents"),
     (b"AGENT", b"DISCOVER"): Command(
         agent_discover.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS, error_fields={"agents": [], "total": 0}
     ),
-    (b"AGENT", b"RESOLVE"): Command(agent_resolve.handle, _S.BROKER, None, repeat=_R.ALWAYS),  # its result decides on the grant
+    # its result decides on the grant
+    (b"AGENT", b"RESOLVE"): Command(agent_resolve.handle, _S.BROKER, None, repeat=_R.ALWAYS),
     (b"AGENT", b"ROUTE"): Command(agent_route.handle, _S.BROKER, _P.RECEIVE, b"$agents", _R.ALWAYS),
     (b"AGENT", b"SEND"): Command(agent_send.handle, _S.BROKER, _P.RECEIVE, b"$agents"),
     (b"ACCESS", b"CHECK"): Command(access_check.handle, _S.BROKER, None),

@@ -35,15 +35,19 @@ Fields = dict[str, Raw]  # the values that have no address keep their bytes
 
 _HEADERS: Final = headers_with(Trait.ADDRESSES)
 _CONTEXT: Final = "mq9-context"
-_DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from", _CONTEXT)  # only the broker writes the last three
-_RECIPIENTS: Final = re.compile(r'(?<=[0-9],"to":")[^"]*+')  # in a context; in its texts, each quotation mark has an escape
+# only the broker writes the last three
+_DELIVERED: Final = (*_HEADERS, "mq9-to", "mq9-dead-letter-from", _CONTEXT)
+# in a context; in its texts, each quotation mark has an escape
+_RECIPIENTS: Final = re.compile(r'(?<=[0-9],"to":")[^"]*+')
 _MESSAGES: Final = b'{"error":"","messages":['  # begins the reply to FETCH and QUERY
 _is_not_found: Final = re.compile(rb'\{"error":"(?:[^"\\]|\\.)++","code":"(?:OBJECT|MAILBOX)_NOT_FOUND"').match
-_FULL_ALREADY: Final = ("AUDIT.READ", "TENANT.STATE", "MSG.DONE")  # two name a partition, and the broker has written the last
+# two name a partition, and the broker has written the last
+_FULL_ALREADY: Final = ("AUDIT.READ", "TENANT.STATE", "MSG.DONE")
 # In replies: the fields with addresses or names, and those that contain such fields. Others can have data of users.
 _SHOWN: Final = frozenset((
-    "mail_address", "mail_id", "mailbox", "agent", "dead_letter", "session", "moved_to", "addresses",
-    "agents", "mailboxes", "tasks", "nodes", "parent", "questions", "parts", "routing", "candidates",
+    "mail_address", "mail_id", "mailbox", "agent", "dead_letter", "session", "moved_to",
+    "addresses", "agents", "mailboxes", "tasks", "nodes", "parent", "questions", "parts", "routing",
+    "candidates",
 ))  # fmt: skip
 _SHOWN_OF_AGENT: Final = frozenset(("name", "mailbox", "mailbox_uri", "agent_id", "report"))
 
@@ -73,7 +77,8 @@ class Tenant:
 
     def request(self, broker: Broker, client: Client, route: Route, *message: bytes) -> Request:
         """Like `Request`, for the result of `command`."""
-        if route.command.name == "MSG.FETCH":  # its replies can be payloads, and relayed_windows.py needs this class
+        # its replies can be payloads, and relayed_windows.py needs this class
+        if route.command.name == "MSG.FETCH":
             return Request(broker, client, route, *message)
         is_download = self.names.is_exact and route.command.name == "OBJECT.GET"
         request = (_Download if is_download else _TenantRequest)(broker, client, route, *message)
@@ -259,7 +264,8 @@ class _TenantRequest(Request):
         if text.startswith(b"["):
             return Raw(_encode([self._shown(each, names) for each in _lists.decode(text)]))
         fields = _objects.decode(text)
-        if bytes(fields.get("kind", b"")) == b'"question"' and "value" in fields:  # an item of TASK.STREAM
+        # an item of TASK.STREAM
+        if bytes(fields.get("kind", b"")) == b'"question"' and "value" in fields:
             fields["value"] = self._shown(fields["value"], names)
         if "index" in fields and "question" in fields:  # the question of a subtask in TASKGROUP.GET
             fields["question"] = self._shown(fields["question"], names)

@@ -28,8 +28,10 @@ from mq9.protocol.replies import OK
 from mq9.protocol.requests import format_fence
 
 END: Final = b"NATS/1.0 204\r\nmq9-count: 0\r\n\r\n"
-_REPEAT: Final = b"NATS/1.0 204\r\nmq9-count: 1\r\n\r\n"  # for the broker of the client: see relayed_windows.py
-CREDIT_BYTES: Final = 256 * 1024  # that it gets before; this limits what a window adds to a link, and to the buffer of a client
+# for the broker of the client: see relayed_windows.py
+_REPEAT: Final = b"NATS/1.0 204\r\nmq9-count: 1\r\n\r\n"
+# that it gets before; this limits what a window adds to a link, and to the buffer of a client
+CREDIT_BYTES: Final = 256 * 1024
 
 
 def check_windows(feature_level: int) -> None:

@@ -160,4 +160,4 @@ __all__ = [  # noqa: RUF022  # by topic
     "Group", "GroupQueue", "INTERNAL_PREFIX", "MAX_DELIVER", "MOVES", "Mailbox", "Mailboxes", "MessageWriter", "NEVER_MS",
     "NO_GROUP", "Obstacle", "Progress", "HIDDEN_PREFIX", "ReplyDone", "Sends", "SlotAudit", "StorageBackend", "Transfer",
     "UNTIL_ACKED", "Use", "Work", "audited_name", "find_work", "stage_plain", "trace_id_in",
-]  # fmt: skip
+]

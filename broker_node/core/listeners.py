@@ -19,8 +19,9 @@ from broker_node.clients.session_access import SessionAccess
 from broker_node.clients.tls_first import TlsFirst
 
 __all__ = [
-    "Arrival", "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "GracefulClose", "Refusal", "SessionAccess",
-    "TlsFirst", "Usage", "available_bytes", "end_requests", "may_be_header", "options_of", "over_websocket", "take_socket",
+    "Arrival", "BaseSession", "ConnectOptions", "Connection", "ConnectionManager", "GracefulClose",
+    "Refusal", "SessionAccess", "TlsFirst", "Usage", "available_bytes", "end_requests",
+    "may_be_header", "options_of", "over_websocket", "take_socket",
 ]  # fmt: skip
 
 

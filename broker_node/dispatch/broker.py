@@ -88,7 +88,8 @@ _subject: Final = attrgetter("subject")
 _ROUTES_MAX: Final = 65_536  # subjects whose route is cached
 
 
-_Rejected = tuple[bytes, bytes, Mq9Error]  # subject, reply subject and error of the latest rejected request
+# subject, reply subject and error of the latest rejected request
+_Rejected = tuple[bytes, bytes, Mq9Error]
 
 
 def _is_uniform(burst: list[Publish]) -> bool:
@@ -120,7 +121,8 @@ def open_disk_store(settings: Settings) -> LmdbStore:
 class Broker:
     """Build it, `start` it, pass it commands, `close` it. Everything runs on the thread of the event loop."""
 
-    installed: ClassVar[Sequence[type[Extension]]] = ()  # this class is only the core: see installed.py
+    # this class is only the core: see installed.py
+    installed: ClassVar[Sequence[type[Extension]]] = ()
     commands: ClassVar[Commands] = COMMANDS
 
     def __init__(
@@ -178,7 +180,8 @@ class Broker:
         self.agents = self.cluster.agents
         self.audit = Audit(clock, self.access.policy, self.cluster.partitions) if settings.audit_retention_s else None
         self.directory = PublicDirectory(self.cluster.list_public, may_miss_events=self.cluster.only_partition is None)
-        self.apis, self.request_prefixes = self.extensions.apis, self.extensions.request_prefixes  # for clients/
+        # for clients/
+        self.apis, self.request_prefixes = self.extensions.apis, self.extensions.request_prefixes
         observers.notify(observers.on_opened, self)
 
     def _open_storage(self, store: Store | None) -> None:
@@ -186,7 +189,8 @@ class Broker:
         settings, clock, hooks = self.settings, self.clock, self.hooks
         self.memory = MemoryBudget(int((settings.max_memory or available_bytes()) * MAILBOX_MEMORY_SHARE))
         self.store = open_store(settings, self.memory) if store is None else store
-        self.timekeeper = open_timekeeper(self.store, clock, settings)  # sets the clock, so nothing may read it earlier
+        # sets the clock, so nothing may read it earlier
+        self.timekeeper = open_timekeeper(self.store, clock, settings)
         self.commit = GroupCommit(
             self.store,
             clock,
@@ -426,7 +430,9 @@ class Broker:
             return requests.process(partition, burst)
         except Mq9Error:
             return 0  # `on_command` will reply with the error
-        except Exception:  # as in `process`; not with `on_command`, which would take staged messages for stored ones
+        except Exception:
+            # as in `process`; not with `on_command`, which would take staged messages for stored
+            # ones
             log.exception("a bug in a burst of requests")
             self.counters.errors += 1
             for request in requests.requests(burst):
@@ -441,7 +447,8 @@ class Broker:
         """Resolve a subject. The result is cached, because clients use few subjects again and again."""
         route = self.routes.get(subject)
         if route is None:
-            is_command = subject.startswith(COMMAND_PREFIX)  # others come only from another broker, or from an extension
+            # others come only from another broker, or from an extension
+            is_command = subject.startswith(COMMAND_PREFIX)
             if not is_command and (route := self.extensions.resolve(subject)) is not None:
                 return route
             rewriter = self.extensions.rewriter
@@ -470,7 +477,8 @@ class Broker:
         except Mq9Error as failure:
             self.on_failure(request, failure)
         except Exception:  # a bug in one command must end neither its connection nor the event loop
-            log.exception("a bug in the handler of a command")  # not the subject, which contains an address
+            # not the subject, which contains an address
+            log.exception("a bug in the handler of a command")
             self.counters.errors += 1
             self.on_failure(request, error("INTERNAL"))
 
@@ -515,7 +523,8 @@ class Broker:
 
     def _refuse(self, request: Request, failure: Mq9Error) -> None:
         self.counters.refused += 1
-        self._rejected = request.subject, request.reply_to, failure.with_traceback(None)  # the traceback refers to the client
+        # the traceback refers to the client
+        self._rejected = request.subject, request.reply_to, failure.with_traceback(None)
         request.reply_error(failure)
 
     # --- Clients --------------------------------------------------------------------------------------------------
@@ -585,7 +594,8 @@ class Broker:
         """Do the work that no request causes, a few times a second."""
         self._tick_timer = self.hooks.call_later(RECLAIM_TICK_S, self._tick)
         self._housekeeping.tick()
-        if self.cluster.only_partition is not None:  # in a cluster, the node does it for the slots that it serves
+        # in a cluster, the node does it for the slots that it serves
+        if self.cluster.only_partition is not None:
             self.lag_reporter.step(range(SLOTS))
         self.registry.tick()
         release_unused_names(self)

@@ -70,7 +70,8 @@ class SlotChange(Protocol):
         """Those of all mailboxes."""
 
 
-KeyRules = Mapping[Table, Callable[[bytes], Iterable[bytes]]]  # the new keys of the row with an old key
+# the new keys of the row with an old key
+KeyRules = Mapping[Table, Callable[[bytes], Iterable[bytes]]]
 
 
 class Extension:
@@ -79,8 +80,10 @@ class Extension:
     To get the publications of clients, it gives a `Sink` to `broker.publisher`.
     """
 
-    commands: ClassVar[Mapping[tuple[bytes, bytes], Command]] = {}  # more rows for commands/table.py
-    counters: ClassVar[Mapping[str, str]] = {}  # the texts of the metrics in `Counters.of_extensions`, by their names
+    # more rows for commands/table.py
+    commands: ClassVar[Mapping[tuple[bytes, bytes], Command]] = {}
+    # the texts of the metrics in `Counters.of_extensions`, by their names
+    counters: ClassVar[Mapping[str, str]] = {}
     api: Api | None = None
     rewriter: Rewriter | None = None
 

@@ -15,7 +15,8 @@ from mq9.clock import Clock
 
 log = logging.getLogger("mq9.broker")
 
-VISIT_S_PER_TICK: Final = 0.005  # for partitions that may have expired data. With hundreds of them, each has its turn less often
+# for partitions that may have expired data. With hundreds of them, each has its turn less often
+VISIT_S_PER_TICK: Final = 0.005
 
 
 class Housekeeping:
@@ -34,10 +35,12 @@ class Housekeeping:
 
     def tick(self) -> None:
         """Do a limited amount of work."""
-        self._commit.then(ignore_result)  # without load, this is an empty commit, which updates the sizes of the store
+        # without load, this is an empty commit, which updates the sizes of the store
+        self._commit.then(ignore_result)
         stat = self._store.stat()
         was_writable = self.is_writable
-        self.is_writable = stat.writable or stat.failed  # a failed store reports its own error, not a full disk
+        # a failed store reports its own error, not a full disk
+        self.is_writable = stat.writable or stat.failed
         if was_writable != self.is_writable:
             self._log_space(stat)
         self._accounts.update(stat)

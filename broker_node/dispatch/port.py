@@ -59,7 +59,8 @@ class Sent(msgspec.Struct, gc=False):
 
     msg_id: int = -1  # -1: the message is not in the mailbox yet, for example because of a delay
     duplicate: bool = False
-    error: str = ""  # lets one decoder read each reply; `done` gets an Mq9Error in place of such a result
+    # lets one decoder read each reply; `done` gets an Mq9Error in place of such a result
+    error: str = ""
 
 
 class _Status(msgspec.Struct, gc=False):
@@ -288,7 +289,8 @@ class ClientPort(Port):
         self._client = client
         super().__init__(broker, protocol, number)
         self.actor, self.account = client.actor, client.account
-        self._inbox += secrets.token_hex(8).encode()  # a FETCH with the reply subject of an earlier one ends its lease
+        # a FETCH with the reply subject of an earlier one ends its lease
+        self._inbox += secrets.token_hex(8).encode()
 
     @property
     def access(self) -> ClientAccess | None:
@@ -307,9 +309,11 @@ class Reader:
     def __init__(self, broker: Broker, port: Port, address: bytes, group: str, *, is_own: bool) -> None:
         self._broker, self._port = broker, port
         self._address, self._group, self._is_own = address, group, is_own
-        self._has_fetched = False  # then the client may end what it has begun, also if its grant is gone
+        # then the client may end what it has begun, also if its grant is gone
+        self._has_fetched = False
         self._owner_hash: bytes | None = None  # as the gate has passed on the latest FETCH
-        self._unreleased: list[int] = []  # the request to return them has failed, so they may stay leased for a day
+        # the request to return them has failed, so they may stay leased for a day
+        self._unreleased: list[int] = []
 
     def fetch(self, params: FeedFetch, done: Result[list[Fetched]]) -> None:
         """Get the next messages. If the client loses its grant while it waits, they return to the group."""
@@ -379,7 +383,8 @@ class Reader:
             authorize(request)
         except Mq9Error as failure:
             return failure.with_traceback(None)
-        request.may_reply = None  # it would hide which messages are leased, so `_on_fetched` asks again
+        # it would hide which messages are leased, so `_on_fetched` asks again
+        request.may_reply = None
         return None
 
     def _run(self, request: Request, *, is_permitted: bool) -> None:
@@ -418,7 +423,8 @@ def failure_in(reply: bytes) -> Mq9Error | None:
     """The error in a reply that `relay` has got."""
     try:
         has_failed = bool(_status.decode(reply).error)
-    except RecursionError:  # only the values of users are nested so deeply, and an error contains none
+    except RecursionError:
+        # only the values of users are nested so deeply, and an error contains none
         return None
     return _decode_failure(reply) if has_failed else None
 

@@ -27,7 +27,8 @@ from mq9.shares import Shares, share_of_one
 
 log = logging.getLogger("mq9.quotas")
 
-_UNSAVED_BYTES_MAX: Final = 1 << 20  # a crash loses smaller changes of the bytes, so that few commits write an ACCOUNT row
+# a crash loses smaller changes of the bytes, so that few commits write an ACCOUNT row
+_UNSAVED_BYTES_MAX: Final = 1 << 20
 
 AccountInSlot = tuple[str, int]  # a single server has only the slot 0
 
@@ -52,8 +53,10 @@ class Accounts:
     """The sums of all accounts on this broker."""
 
     def __init__(self, terms_of: Callable[[Principal], Terms], mailboxes_max: int) -> None:
-        self.full: dict[str, str] = {}  # accounts that may store no messages and agents -> the code of the error
-        self.above_share: dict[str, int] = {}  # of those without a quota: the bytes beyond their share of the disk
+        # accounts that may store no messages and agents -> the code of the error
+        self.full: dict[str, str] = {}
+        # of those without a quota: the bytes beyond their share of the disk
+        self.above_share: dict[str, int] = {}
         self.quotas = QuotaUse(terms_of, self.full)
         self.on_tick: Callable[[], None] = lambda: None  # a cluster sends its reports then
         self._mailboxes = Shares(mailboxes_max)
@@ -91,12 +94,14 @@ class Accounts:
         """Find the accounts without a quota that have too many bytes: each may use most of the disk `stat`."""
         self.quotas.tick()
         self.on_tick()
-        room = stat.file_bytes + stat.disk_free_bytes - stat.reserve_bytes  # deletes free pages inside the file
+        # deletes free pages inside the file
+        room = stat.file_bytes + stat.disk_free_bytes - stat.reserve_bytes
         total_bytes = max(self._size_bytes, 1)
         self.above_share.clear()
         for name in self._changed | (self.full.keys() & self._sums.keys()):
             row = self._sums[name]
-            used_bytes = row.size_bytes * stat.used_bytes // total_bytes  # rows need more space than their content
+            # rows need more space than their content
+            used_bytes = row.size_bytes * stat.used_bytes // total_bytes
             share = share_of_one(room, stat.used_bytes - used_bytes)
             is_full = used_bytes > share and not self.quotas.has_byte_quota(name)
             if is_full:
@@ -137,7 +142,8 @@ class ShardAccounts:
         for key, value in self._store.scan(Table.ACCOUNT, *shard_range(self._shard), 1 << 62):
             try:
                 row = _rows.decode(unseal(key, value))
-            except StorageError as failure:  # no reason to reject all clients: the account has more room than it should
+            except StorageError as failure:
+                # no reason to reject all clients: the account has more room than it should
                 log.warning("damaged record of a quota: %s; run `mq9 verify`", failure.text)
                 continue
             account = row.name, int.from_bytes(key[:2])
@@ -150,7 +156,8 @@ class ShardAccounts:
         if account.name:
             self._accounts.check_mailboxes(account)
             row = self._row((account.name, slot))
-            row.groups = tuple(account.groups) or row.groups  # the broker creates some mailboxes without knowing them
+            # the broker creates some mailboxes without knowing them
+            row.groups = tuple(account.groups) or row.groups
             self.add((account.name, slot), 1, 0)
 
     def _row(self, account: AccountInSlot) -> AccountRow:

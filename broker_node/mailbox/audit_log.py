@@ -138,7 +138,8 @@ class AuditLog:
         self._first = next(iter(self.logs.values()))
         self._events: dict[SlotAudit, list[AuditEvent]] = {}  # those that are in no row yet
         self._due: dict[SlotAudit, None] = {}  # the open batch will contain their events
-        self._staged: deque[dict[SlotAudit, int]] = deque()  # by commit that has not returned: the next offsets after it
+        # by commit that has not returned: the next offsets after it
+        self._staged: deque[dict[SlotAudit, int]] = deque()
         self._new_rows = 0  # since the last deletion
         self._unchecked: dict[SlotAudit, None] = {}  # they may have old rows
         self._expiry_ms: float = 0  # no row of the other logs expires earlier
@@ -349,7 +350,8 @@ class SlotAudit:
                 unseal(*row)
             except StorageError as failure:
                 self._on_damaged(failure)
-                self._bytes = _head(self._scan(0, 1)[0]).bytes_before + self._bytes_max  # as if the log were full
+                # as if the log were full
+                self._bytes = _head(self._scan(0, 1)[0]).bytes_before + self._bytes_max
                 return
             head = _head(row)
             self.last_ms = max(self.last_ms, head.time_ms)
@@ -467,7 +469,8 @@ def _first_offset(row: Row) -> int:
 
 def trace_id_in(header: bytes) -> bytes:
     """The trace id in the header `traceparent`, as 32 hexadecimal digits; empty if there is none."""
-    found = _TRACE_ID.search(header) if b"raceparent" in header else None  # the search takes ten times longer
+    # the search takes ten times longer
+    found = _TRACE_ID.search(header) if b"raceparent" in header else None
     return found[1] if found is not None else b""
 
 

@@ -73,7 +73,8 @@ class PartitionHost(NamedTuple):
     hooks: LoopHooks
     counters: Counters
     flows: Flows
-    active: dict[bytes, Mailbox]  # by address: the mailboxes that the open partitions have in memory
+    # by address: the mailboxes that the open partitions have in memory
+    active: dict[bytes, Mailbox]
     scans: ScanQueue
     timer_turns: TimerTurns
     waits: Waits

@@ -28,7 +28,8 @@ class Sweep(msgspec.Struct, gc=False):
     """How far the broker has searched a mailbox for messages that all groups have acknowledged. See retention.py."""
 
     after_id: int = 0  # the search continues behind this id
-    acks: int = 0  # changes of groups since the mailbox was loaded. Each one can make messages removable
+    # changes of groups since the mailbox was loaded. Each one can make messages removable
+    acks: int = 0
     acks_at_start: int = -1  # `acks` at the begin of this search
     found_none_at: int = -1  # the same for the last search that reached the end
     fruitless_s: float = 0.0  # time that this search has spent on messages that stay
@@ -75,12 +76,17 @@ class Staged:
     """The changes of a mailbox whose commit has not returned, for code that must see them before the store has them."""
 
     keys: dict[bytes, KeyedMessage] = field(default_factory=dict)  # by mq9-key: see writer.py
-    blocks: dict[bytes, Block] = field(default_factory=dict)  # of the archive, by key: see archiver.py
-    deletions: set[int] = field(default_factory=set)  # of messages that are not archived: see deleter.py
+    # of the archive, by key: see archiver.py
+    blocks: dict[bytes, Block] = field(default_factory=dict)
+    # of messages that are not archived: see deleter.py
+    deletions: set[int] = field(default_factory=set)
     tasks: dict[bytes, Task] = field(default_factory=dict)  # by id: see task_store.py
-    openings: dict[int, StoredMessage] = field(default_factory=dict)  # new tasks by msg_id: see staged_tasks.py
-    rows: dict[tuple[Table, bytes], Rows] = field(default_factory=dict)  # the latest change of each: see staged_rows.py
-    promotions: set[bytes] = field(default_factory=set)  # DELAYED rows that are due: see delay_queue.py
+    # new tasks by msg_id: see staged_tasks.py
+    openings: dict[int, StoredMessage] = field(default_factory=dict)
+    # the latest change of each: see staged_rows.py
+    rows: dict[tuple[Table, bytes], Rows] = field(default_factory=dict)
+    # DELAYED rows that are due: see delay_queue.py
+    promotions: set[bytes] = field(default_factory=set)
 
     def clear(self) -> None:
         """The commit has failed."""
@@ -93,8 +99,10 @@ class Staged:
 class Waiters:
     """The clients that wait for a change of a mailbox. See fetcher.py and task_watches.py."""
 
-    long_polls: dict[LongPoll, None] = field(default_factory=dict)  # FETCH requests that wait for messages, oldest first
+    # FETCH requests that wait for messages, oldest first
+    long_polls: dict[LongPoll, None] = field(default_factory=dict)
     windows: int = 0  # how many of them stay open after a message
-    task_watches: dict[bytes, dict[TaskWatch, None]] = field(default_factory=dict)  # waiting requests by task
+    # waiting requests by task
+    task_watches: dict[bytes, dict[TaskWatch, None]] = field(default_factory=dict)
     has_subscribers: bool = False  # v1 clients subscribe to the mailbox
     is_wake_scheduled: bool = False

@@ -28,7 +28,8 @@ class Use(msgspec.Struct, array_like=True):
     connections: int = 0
     mailboxes: int = 0
     bytes: int = 0
-    unread_bytes: int = 0  # the part that unread results and failed tasks use; only counted near the quota
+    # the part that unread results and failed tasks use; only counted near the quota
+    unread_bytes: int = 0
 
     def add(self, other: Use, sign: int = 1) -> None:
         self.connections += sign * other.connections
@@ -100,7 +101,8 @@ class QuotaUse:
 
     def __init__(self, terms_of: Callable[[Principal], Terms], full: dict[str, str]) -> None:
         """It keeps the accounts that have reached their quota of bytes in `full`, with the code of the error."""
-        self.on_urgent: Callable[[], None] = lambda: None  # the other brokers need `take_reports` before the next tick
+        # the other brokers need `take_reports` before the next tick
+        self.on_urgent: Callable[[], None] = lambda: None
         self.crowded: set[str] = set()  # accounts whose finished tasks should give way
         self._terms_of = terms_of
         self._full = full

@@ -40,7 +40,8 @@ class ClusterPages:
         self._history = History()
         self._others: dict[str, Page | None] = {}  # the latest `pages.summary` of the other brokers
         self._unserved: set[int] = set()  # slots, in the latest sample
-        self._slots_unserved = 0  # in the latest two samples, so that a change of the leader does not count
+        # in the latest two samples, so that a change of the leader does not count
+        self._slots_unserved = 0
         self._sampling: asyncio.Task[None] | None = None
         self._peers: PeerPages | None = None
         self._offsets: OffsetPages | None = None
@@ -166,7 +167,8 @@ class ClusterPages:
     async def _joined(self, path: str, query: Query, rows: str, sums: tuple[str, ...]) -> Page:
         """A page with the list `rows` of all brokers. `missing` names those that have not replied."""
         own = await completed((pages.mailz if path == "/mailz" else pages.connz)(self.server, query))
-        others = await self._read_others(path, query, MONITOR_REQUEST_S / 2)  # a sorted list reads all mailboxes
+        # a sorted list reads all mailboxes
+        others = await self._read_others(path, query, MONITOR_REQUEST_S / 2)
         found = {pages.name_of(self.server): own, **others}
         replies = {name: found[name] or {} for name in sorted(found)}
         joined: dict[str, Any] = {name: sum(each.get(name, 0) for each in replies.values()) for name in sums}

@@ -129,5 +129,6 @@ async def _hand_over(request: web.Request, clients: ConnectionManager) -> None:
     plain = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
     transport.abort()  # closes only the file descriptor of aiohttp
     await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, plain)
-    headers = (b"%b: %b\r\n" % header for header in request.raw_headers if header[0].lower() != b"origin")  # `refusal` checks it
+    # `refusal` checks it
+    headers = (b"%b: %b\r\n" % header for header in request.raw_headers if header[0].lower() != b"origin")
     connection.data_received(b"GET / HTTP/1.1\r\n%b\r\n" % b"".join(headers))

@@ -45,7 +45,8 @@ class History:
         peaks = tuple(levels[name] for name in LEVELS)
         for span_s, intervals in self._spans.items():
             new = _Interval(int(now_s // (span_s // POINTS)), 1, rates, peaks)
-            while intervals and intervals[-1].number > new.number:  # somebody has set the clock back
+            # somebody has set the clock back
+            while intervals and intervals[-1].number > new.number:
                 intervals.pop()
             intervals.append(_joined(intervals.pop(), new) if intervals and intervals[-1].number == new.number else new)
 

@@ -64,5 +64,6 @@ class Monitor(MetricsServer):
     async def _page(self, request: web.Request) -> web.Response:
         response = page_with_status(await self._pages[request.path](self._cluster, request.query))
         if response.status == 503 and request.query.get("unavailable") == "404":
-            response.set_status(404)  # HAProxy then sends no new clients, but keeps the present ones
+            # HAProxy then sends no new clients, but keeps the present ones
+            response.set_status(404)
         return response

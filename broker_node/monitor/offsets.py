@@ -44,7 +44,8 @@ class OffsetPages:
         self._server = server
         self._node = node
         self._read_others = read_others
-        self._reading = asyncio.Lock()  # the pages need no login, and must not overload the meta service
+        # the pages need no login, and must not overload the meta service
+        self._reading = asyncio.Lock()
 
     async def offsetz(self, query: Query, tenant_user: ClientAccess | None = None) -> Page:
         """The groups of the slots from `slot` on. `next` is the first slot that does not fit on the page.

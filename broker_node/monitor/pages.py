@@ -146,7 +146,8 @@ def varz(server: Server, query: Query) -> Page:
         "server_name": clients.info["server_name"],
         "version": clients.info["version"],
         "mq9_version": __version__,
-        "mq9_feature_level": FEATURE_LEVEL,  # of this release, and so of its data; that of a cluster can be lower
+        # of this release, and so of its data; that of a cluster can be lower
+        "mq9_feature_level": FEATURE_LEVEL,
         "proto": 1,
         "host": settings.host,
         "port": server.port,
@@ -529,7 +530,8 @@ def resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
     except (OSError, IndexError, ValueError):
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024  # bytes on macOS, KiB on other systems
+        # bytes on macOS, KiB on other systems
+        return peak if sys.platform == "darwin" else peak * 1024
 
 
 def _time(server: Server, offset_s: float) -> str:

@@ -68,7 +68,8 @@ class PeerPages:
         if self._is_closed:
             raise error("UNAVAILABLE", reason="the broker stops")
         path, query = msgspec.msgpack.decode(body)
-        if query and len(self._replies) >= MONITOR_CONNECTIONS_MAX:  # the samples have no parameters, and take no time
+        # the samples have no parameters, and take no time
+        if query and len(self._replies) >= MONITOR_CONNECTIONS_MAX:
             raise error("LIMIT_EXCEEDED", reason="monitoring pages for other brokers")
         task = asyncio.create_task(self._reply(path, query, done))
         self._replies.add(task)
@@ -77,7 +78,8 @@ class PeerPages:
     async def _reply(self, path: str, query: Query, done: Done) -> None:
         try:
             page = await completed(self._readers[path](query))
-        except (KeyError, ValueError, Mq9Error):  # a page or a parameter of a later release, or a slot that has moved
+        except (KeyError, ValueError, Mq9Error):
+            # a page or a parameter of a later release, or a slot that has moved
             done(error("UNAVAILABLE", reason="this broker cannot read the page"), b"")
         else:
             done(None, msgspec.msgpack.encode(page))

@@ -36,9 +36,11 @@ class Measure(NamedTuple):
 class JoinedPage(NamedTuple):
     """A monitoring page to which each broker adds its part."""
 
-    ask: Callable[[Server, Query], Query]  # the parameters for `read`, from those of the HTTP request
+    # the parameters for `read`, from those of the HTTP request
+    ask: Callable[[Server, Query], Query]
     read: Callable[[Server, Query], Page]  # on each broker
-    join: Callable[[Server, Query, dict[str, Page | None]], Page]  # gets the parts by the name of their broker
+    # gets the parts by the name of their broker
+    join: Callable[[Server, Query, dict[str, Page | None]], Page]
 
 
 class ServerExtension(Extension):

@@ -127,7 +127,8 @@ class Partition:
         self.parts = Parts()
         self._attached: list[PartitionPart] = []
         self._attach(extensions)
-        self.mailboxes.open(host.active)  # last, because a partition that has raised an error is never closed
+        # last, because a partition that has raised an error is never closed
+        self.mailboxes.open(host.active)
 
     def _build_components(self, host: PartitionHost) -> None:
         """Each component gets earlier ones. It reaches later ones only through the events at the end of this class."""
@@ -145,7 +146,8 @@ class Partition:
         self.deleter = MessageDeleter(self.mailboxes, self.archiver, self.fetcher.on_room)
         self.retention = Retention(self.mailboxes, self.groups, self.deleter, host.archive_pace)
         self.writer = MessageWriter(self.mailboxes, self.fetcher, self.deleter, self.retention)
-        self.durable.writer = self.memory.writer = self.writer  # a burst to many partitions has only the mailboxes
+        # a burst to many partitions has only the mailboxes
+        self.durable.writer = self.memory.writer = self.writer
         self.delay_queue = DelayQueue(self.mailboxes, self.writer, self.on_task_due)
         self.transfers = Transfers(self.writer, self.delay_queue, self._owner, self.on_task_received, self.on_note)
         self._id_mover = IdMover(self.mailboxes)

@@ -22,7 +22,8 @@ class Work(NamedTuple):
     """The state of a mailbox."""
 
     waiting: dict[str, Progress]  # the groups that need a worker
-    has_workers: bool  # other messages can need one soon, without a commit: if a worker disconnects, or a pause ends
+    # other messages can need one soon, without a commit: if a worker disconnects, or a pause ends
+    has_workers: bool
     due_s: float = inf  # when `rate_limit` permits the next message of another group
 
 

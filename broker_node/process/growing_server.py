@@ -34,7 +34,8 @@ class GrowingServer(Server):
     def __init__(
         self, settings: Settings, clock: Clock, merge_workers: server_data.MergeWorkers, on_waiting: Callable[[Server], None]
     ) -> None:
-        running = replace(settings, access_file="") if settings.node_id else settings  # a member gets the users from its cluster
+        # a member gets the users from its cluster
+        running = replace(settings, access_file="") if settings.node_id else settings
         super().__init__(running, clock, on_waiting=on_waiting)
         self._given = settings
         self._directory = Path(settings.data_dir)
@@ -76,7 +77,8 @@ class GrowingServer(Server):
                 await wait.until(partial(adoption.adopt, settings, client, self._merge_workers, wait.show))
                 self._growth = first_broker.load_growth(self._directory)
             if settings.access_file:
-                if settings.first_broker != settings.node_id:  # the first broker may bring other users
+                # the first broker may bring other users
+                if settings.first_broker != settings.node_id:
                     await wait.until(partial(first_broker.check_turn, client, settings))
                 if warning := await wait.until(partial(adoption.offer_users, settings, client)):
                     log.warning("%s", warning)

@@ -66,7 +66,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.server")
 
-NATS_VERSION: Final = "2.14.0"  # clients switch features on this; it is the protocol level we speak, not our own version
+# clients switch features on this; it is the protocol level we speak, not our own version
+NATS_VERSION: Final = "2.14.0"
 FLUSH_S_MAX: Final = 1.0  # what closing connections get for their last bytes
 HELLO_POLL_S: Final = 0.25  # how long the copy of a socket can outlive its connection
 OTHERS_POLL_S: Final = 0.05  # how soon a broker that stops notices that all others stop too
@@ -95,7 +96,8 @@ class Server:
         self.node: ClusterNode | None = None  # None outside a cluster
         self.port = settings.port  # the real one after the start, if the setting is 0
         self.ws_port = 0  # 0: no WebSocket
-        self.ports: dict[str, int] = {}  # all that are bound for clients, by the name of their setting
+        # all that are bound for clients, by the name of their setting
+        self.ports: dict[str, int] = {}
         self.extensions: list[ServerExtension] = []
         self.monitor_port = 0  # 0: no monitoring pages
         self.metrics_port = 0
@@ -120,7 +122,8 @@ class Server:
         self._problem: Exception | None = None  # why the server ends
         self._is_hurried = False  # stop without waiting for clients
         self._closing: anyio.CancelScope | None = None  # of the clients; a hurried stop cancels it
-        self._wake = anyio.Event()  # set when the last client has gone, and when the stop is hurried
+        # set when the last client has gone, and when the stop is hurried
+        self._wake = anyio.Event()
 
     async def run(self, on_ready: Callable[[], None]) -> None:
         """Serve until `stop` is called, then drain. Raises OSError or an Mq9Error if the start fails; nothing stays open."""
@@ -203,7 +206,8 @@ class Server:
                 extension.on_joined(self)
             if settings.monitor_port >= 0:
                 self.monitor_port = await self._start_monitor(settings.monitor_port, "--monitor-port")
-                clients.info["monitor_port"] = self.monitor_port  # for `mq9 top`, which may know only the URL for clients
+                # for `mq9 top`, which may know only the URL for clients
+                clients.info["monitor_port"] = self.monitor_port
                 self._cluster_pages.start()
                 if settings.uses_disk:
                     save_monitor(Path(settings.data_dir), settings.monitor_host, self.monitor_port)
@@ -316,7 +320,8 @@ class Server:
             "max_payload": self.settings.max_payload,
             **{name: value for each in self.extensions for name, value in each.info.items()},
             "go": "",  # the compiler of nats-server; some clients cannot connect without this field
-            "cluster": self.server_id,  # a member of a cluster replaces it before it accepts clients
+            # a member of a cluster replaces it before it accepts clients
+            "cluster": self.server_id,
         }
         if self._certificates is not None:
             info["tls_required"] = True
@@ -517,7 +522,8 @@ class Server:
         clients, grace_s = self.clients, self.settings.lame_duck_grace_s
         if self._is_useful("lame_duck_grace_s"):
             log.info("draining: %d clients have %g s to move", len(clients.sessions), grace_s)
-            self._on_leaving(clients.sessions.values())  # the process may be killed before this time is over
+            # the process may be killed before this time is over
+            self._on_leaving(clients.sessions.values())
         with anyio.move_on_after(grace_s):
             while not (clients.is_empty or self._is_hurried):
                 if not self._is_useful("lame_duck_grace_s"):
@@ -533,7 +539,8 @@ class Server:
         await asyncio.gather(*(extension.close_connections(wait_s) for extension in self.extensions))
         if self.clients.sessions and not self._is_hurried:
             with anyio.CancelScope() as self._closing:
-                committed = anyio.Event()  # the replies to requests from before the stop, which no session has noted
+                # the replies to requests from before the stop, which no session has noted
+                committed = anyio.Event()
                 self.broker.commit.then(lambda _: committed.set())
                 with anyio.move_on_after(FLUSH_S_MAX):
                     await committed.wait()
@@ -594,7 +601,8 @@ def raise_descriptor_limit() -> int:
     if soft != hard:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        except (OSError, ValueError) as failure:  # macOS reports a hard limit that it does not grant
+        except (OSError, ValueError) as failure:
+            # macOS reports a hard limit that it does not grant
             log.warning("cannot raise the limit on open files above %d: %s", soft, failure)
             return soft
     return hard if hard != resource.RLIM_INFINITY else 1 << 20

@@ -14,7 +14,8 @@ from mq9.access.principal import Actor, Principal
 from mq9.nats.frames import Publish
 from mq9.protocol.message import Fetched
 
-ReplyToBurst = Callable[[list[bytes], list[bytes], list[bytes]], None]  # subjects, headers and payloads of replies
+# subjects, headers and payloads of replies
+ReplyToBurst = Callable[[list[bytes], list[bytes], list[bytes]], None]
 
 
 class Client(Protocol):

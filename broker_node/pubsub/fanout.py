@@ -42,10 +42,12 @@ class Fanout:
     def __init__(self, clock: Clock, hooks: LoopHooks) -> None:
         self.waiting: deque[_Entry] = deque()
         self._now_s, self._call_soon = clock.monotonic_s, hooks.call_soon
-        self._last_of: dict[Receiver, int] = {}  # the number of the last message that waits for a subscriber
+        # the number of the last message that waits for a subscriber
+        self._last_of: dict[Receiver, int] = {}
         self._finished = 0  # messages
         self._bytes = 0
-        self._unfinished: tuple[float, _Entry] | None = None  # the latest large one, and when its publisher has left it
+        # the latest large one, and when its publisher has left it
+        self._unfinished: tuple[float, _Entry] | None = None
         self._is_scheduled = self._is_running = False
 
     def deliver(self, message: Publish, subs: Iterable[Subscription], exclude: Receiver | None) -> None:

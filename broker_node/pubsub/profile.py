@@ -10,7 +10,8 @@ from broker_node.pubsub.client import Client
 from broker_node.pubsub.sublist import Subscription
 from mq9.nats.frames import Publish
 
-LIVE_START: Final = b"NATS/1.0\r\nmqtt-live: 1\r\n"  # of a message for one connection, of which no queue has a copy
+# of a message for one connection, of which no queue has a copy
+LIVE_START: Final = b"NATS/1.0\r\nmqtt-live: 1\r\n"
 
 
 class Profile(Protocol):

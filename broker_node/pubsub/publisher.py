@@ -29,7 +29,8 @@ class Terms(msgspec.Struct):
 
     done: Done | None = None  # is called when all copies are durable
     once_id: bytes = b""  # with it, a sink recognises a repetition
-    path: Sequence[bytes] = ()  # the stores that have passed the message on, the publisher last: a sink must end a loop
+    # the stores that have passed the message on, the publisher last: a sink must end a loop
+    path: Sequence[bytes] = ()
 
     def header_with_id(self, message: Publish, name: bytes) -> bytes:
         """The header with `once_id` under this name. An id that the client has written comes first, and counts."""
@@ -71,7 +72,8 @@ class Barrier(Protocol):
 class Sink(Protocol):
     """Stores the publications of some subjects. No method raises."""
 
-    has_replies: bool  # it replies to each message that it takes; otherwise it counts as a subscriber
+    # it replies to each message that it takes; otherwise it counts as a subscriber
+    has_replies: bool
 
     def wants(self, subject: bytes) -> bool:
         """Whether it may store a message with this subject."""

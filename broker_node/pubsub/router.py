@@ -17,7 +17,8 @@ from broker_node.pubsub.fanout import AT_ONCE_MAX, Fanout
 from broker_node.pubsub.sublist import NO_MATCH, BurstReceiver, Match, Receiver, Sublist, Subscription, without_wildcards
 from mq9.nats.frames import Publish
 
-_BURST_RECEIVERS_MAX: Final = 16  # with more, the messages are processed one by one, so that a turn cannot take too long
+# with more, the messages are processed one by one, so that a turn cannot take too long
+_BURST_RECEIVERS_MAX: Final = 16
 INVALID_SUBJECT = -1  # returned by `publish` for an invalid subject
 
 
@@ -30,7 +31,8 @@ class CoreRouter:
     def __init__(self, random_unit: Callable[[], float] = random.random) -> None:
         """`random_unit` returns numbers in [0, 1), which select the member of a queue group."""
         self.sublist = Sublist()
-        self.fanout: Fanout | None = None  # of its broker; without it, all subscribers get a message at once
+        # of its broker; without it, all subscribers get a message at once
+        self.fanout: Fanout | None = None
         self._random = random_unit
 
     def subscribe(self, sub: Subscription) -> None:

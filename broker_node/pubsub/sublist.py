@@ -53,7 +53,8 @@ class Subscription:
     sid: bytes
     delivered: int = 0
     limit: int = 0  # from UNSUB: the subscription ends after this many messages; 0: no limit
-    may_receive: Callable[[bytes], bool] | None = None  # for a subject that matches; None: the client may receive them all
+    # for a subject that matches; None: the client may receive them all
+    may_receive: Callable[[bytes], bool] | None = None
     is_active: bool = field(default=False, init=False)  # it is in the router
 
 
@@ -98,18 +99,21 @@ class Sublist:
     """All subscriptions of a broker. `add` and `remove` expect valid subscription subjects."""
 
     __slots__ = ("_by_prefix", "_by_subject", "_count", "_is_private", "_restricted", "_root", "_under_prefix", "hits", "inserts",
-                 "misses", "on_change", "removes")  # fmt: skip
+                 "misses", "on_change", "removes")
 
     def __init__(self, *, is_private: bool = False) -> None:
         """`is_private`: the subscriptions and the messages belong to one client, so the messages need no permission."""
         self._is_private = is_private
         self._root = _Node()
-        self._restricted: set[Subscription] = set()  # may not receive every message; empty without access control
+        # may not receive every message; empty without access control
+        self._restricted: set[Subscription] = set()
         self._count = 0
         self._by_subject: dict[bytes, Match] = {}
         self._by_prefix: dict[bytes, Match] = {}
-        self._under_prefix: dict[bytes, set[bytes]] = {}  # prefix -> the keys of _by_subject with this prefix
-        self.on_change: Callable[[bytes], None] | None = None  # gets the subject of each subscription that begins or ends
+        # prefix -> the keys of _by_subject with this prefix
+        self._under_prefix: dict[bytes, set[bytes]] = {}
+        # gets the subject of each subscription that begins or ends
+        self.on_change: Callable[[bytes], None] | None = None
         self.hits = 0
         self.misses = 0
         self.inserts = 0

@@ -28,12 +28,15 @@ from broker_node.registry.visibility import Rule, Visibility
 from mq9.shares import Shares
 
 ONLINE: Final = "online"
-UNKNOWN: Final = "unknown"  # the agent may have crashed, or only read its mail once a day; DISCOVER offers it
+# the agent may have crashed, or only read its mail once a day; DISCOVER offers it
+UNKNOWN: Final = "unknown"
 OFFLINE: Final = "offline"
 DEADLINES_MIN: Final = 1024
-SELECTIONS_MAX: Final = 32  # sets of visible agents that the table keeps up to date; each costs about 1 µs for each REGISTER
+# sets of visible agents that the table keeps up to date; each costs about 1 µs for each REGISTER
+SELECTIONS_MAX: Final = 32
 SELECTION_KEPT_MIN: Final = 500  # it keeps only the sets for which it had to examine so many agents
-ORDER_BITS: Final = 20  # the low bits of `Agent.order`, which distinguish agents of the same millisecond
+# the low bits of `Agent.order`, which distinguish agents of the same millisecond
+ORDER_BITS: Final = 20
 _NO_ORDER: Final = 1 << 62
 
 OnSize = Callable[[str, int], None]  # an account has so many bytes more
@@ -47,11 +50,13 @@ class Agent:
     name: str
     key: bytes  # of its AGENT row
     doc: int  # document number of the current revision in the search indexes
-    order: int  # agents are sorted by it; it grows with the time of the first registration, see `order_at`
+    # agents are sorted by it; it grows with the time of the first registration, see `order_at`
+    order: int
     mailbox: str = ""
     owner_hash: bytes = b""  # see Registration
     account: str = ""  # the user or network that registered the agent last
-    mailbox_order: int = _NO_ORDER  # see Registration; _NO_ORDER: the agent does not own the address
+    # see Registration; _NO_ORDER: the agent does not own the address
+    mailbox_order: int = _NO_ORDER
     revision: int = 0
     checksum: int = 0  # of its card
     created_ms: int = 0
@@ -60,14 +65,16 @@ class Agent:
     expires_ms: int = NEVER_MS
     heartbeat_s: int = 0
     expected_since_ms: int = 0  # see `expect_heartbeat`
-    offline_ms: int = NEVER_MS  # when the agent counts as offline, because too many heartbeats are missing
+    # when the agent counts as offline, because too many heartbeats are missing
+    offline_ms: int = NEVER_MS
     state: str = ACTIVE
     status: str = ONLINE
     tags: tuple[str, ...] = ()
     signing_keys: tuple[str, ...] = ()  # see Registration
     gone: bool = False  # unregistered, expired, or moved to another broker
     is_unregistering: bool = False  # an UNREGISTER is accepted, but not durable yet
-    is_stopped: bool = False  # unregistered; only routing sees its card, until it expires or another object has its name
+    # unregistered; only routing sees its card, until it expires or another object has its name
+    is_stopped: bool = False
     presence: Presence = DISCONNECTED  # of the client that registered or reported the agent
     size_bytes: int = 0  # of its registrations on the disk
     report_bytes: int = 0  # of its last report
@@ -79,7 +86,8 @@ class Agent:
 
     def apply_registration(self, registration: Registration) -> None:
         """Copy the values of a registration."""
-        self.mailbox = registration.mailbox if registration.mailbox != self.name else self.name  # one string instead of two
+        # one string instead of two
+        self.mailbox = registration.mailbox if registration.mailbox != self.name else self.name
         self.owner_hash = registration.owner_hash
         self.account = intern(registration.account)
         self.revision = registration.revision
@@ -266,16 +274,20 @@ class AgentTable:
         # By tag: gets each agent with it that may have changed, lost the tag, or gone. It must not use the table at once.
         self.watchers: dict[str, Callable[[Agent], None]] = {}
         self.on_removed: Callable[[Agent], None] = ignore_result
-        self.on_due: Callable[[Agent], None] = ignore_result  # before a deadline takes effect; it may move the deadline
+        # before a deadline takes effect; it may move the deadline
+        self.on_due: Callable[[Agent], None] = ignore_result
         self.by_name: dict[str, Agent] = {}
         self.by_doc: dict[int, Agent] = {}
         self.newest_order = 0  # no agent has a higher `order`
         self._is_in_order = True  # by_name is sorted by the order of registration
         self._by_slot: dict[bytes, dict[str, Agent]] = {}
         self._by_tag: dict[str, dict[str, Agent]] = {}
-        self._by_mailbox: dict[str, Agent] = {}  # mailboxes that are not the name; if several agents share one, the newest
-        self._shared: dict[str, dict[str, Agent]] = {}  # mailboxes that several of these agents share, the newest agent last
-        self._names: list[str] | None = []  # sorted; None until a search by prefix needs it after a load
+        # mailboxes that are not the name; if several agents share one, the newest
+        self._by_mailbox: dict[str, Agent] = {}
+        # mailboxes that several of these agents share, the newest agent last
+        self._shared: dict[str, dict[str, Agent]] = {}
+        # sorted; None until a search by prefix needs it after a load
+        self._names: list[str] | None = []
         self._unavailable: set[str] = set()  # names of existing agents that are not available
         self._selections: dict[
             tuple[Rule, ...], tuple[Visibility, dict[str, int]]
@@ -294,7 +306,8 @@ class AgentTable:
         """
         previous = self.by_name.get(agent.name)
         if previous is not None and previous is not agent:
-            self.remove(previous)  # it is stopped, or its UNREGISTER was accepted and then not stored
+            # it is stopped, or its UNREGISTER was accepted and then not stored
+            self.remove(previous)
         replaced = previous.doc if previous is not None else None
         self.by_doc.pop(agent.doc, None)
         self._unindex(agent)
@@ -476,7 +489,8 @@ class AgentTable:
         if params.name:
             agent = self.by_name.get(params.name)
             candidates: Iterable[Agent] = (agent,) if agent is not None else ()
-        elif visible is not None and 8 * len(visible) < len(self):  # more are found sooner without sorting
+        elif visible is not None and 8 * len(visible) < len(self):
+            # more are found sooner without sorting
             candidates = sorted(map(self.by_name.__getitem__, visible), key=lambda each: -each.order)
         elif params.tags:
             tagged = min((self._by_tag.get(tag, {}) for tag in params.tags), key=len)

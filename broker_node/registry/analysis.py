@@ -42,7 +42,8 @@ WORD_FILTERS: Final = (
 )
 
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])|[_\-]+")
-_HAS_CAMEL_CASE: Final = re.compile(r"[a-z0-9][A-Z]|[A-Z]{2}[a-z]")  # a fast test; the next pattern is slow
+# a fast test; the next pattern is slow
+_HAS_CAMEL_CASE: Final = re.compile(r"[a-z0-9][A-Z]|[A-Z]{2}[a-z]")
 _CAMEL_CASE_WORD: Final = re.compile(r"\b\w*(?:[a-z0-9][A-Z]|[A-Z]{2}[a-z])\w*")
 _WORD: Final = re.compile(r"[^\W_]+")
 # Scripts without spaces between words: CJK, kana, Thai, Lao, Khmer, Burmese; and Hangul, because its endings

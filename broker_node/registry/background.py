@@ -41,10 +41,12 @@ if TYPE_CHECKING:
     from broker_node.registry.vector_records import VectorRecord
 
 JOBS_PER_GROUP: Final = 32  # registrations that share one commit of the text index
-JOBS_WITHOUT_MODEL: Final = 512  # the same if they need no embedding, which would delay the first of them
+# the same if they need no embedding, which would delay the first of them
+JOBS_WITHOUT_MODEL: Final = 512
 SEARCHES_PER_GROUP: Final = 16  # searches that share one run of the model
 SMALL_CARDS_MAX: Final = 5000  # a load analyses so many cards in about a second; see cards.py
-LOADING_WAIT_S: Final = 2.0  # after a restart, searches wait this long for the indexes and then use what is loaded
+# after a restart, searches wait this long for the indexes and then use what is loaded
+LOADING_WAIT_S: Final = 2.0
 
 Result = TypeVar("Result")
 MakeEmbedder = Callable[[Settings, Clock], "Embedder | None"]
@@ -81,11 +83,13 @@ class Background:
         self._call_soon = call_soon_threadsafe
         self._store_vectors = store_vectors
         self._make_embedder = make_embedder
-        self.engine: SearchEngine | None = None  # the indexing thread creates both with its first job
+        # the indexing thread creates both with its first job
+        self.engine: SearchEngine | None = None
         self.indexer: Indexer | None = None
         self.loading_wait_s = LOADING_WAIT_S
         self.small_cards_max = SMALL_CARDS_MAX
-        self.in_progress: dict[int, IndexJob] = {}  # by document: the registrations that the store may not have yet
+        # by document: the registrations that the store may not have yet
+        self.in_progress: dict[int, IndexJob] = {}
         self._has_engine = threading.Event()
         self._loads = LoadTracker()
         self._closed = False
@@ -170,7 +174,8 @@ class Background:
         if registered or removed:
             records = indexer.index([job for job in registered if job.doc not in removed], removed)
             self._complete([(job.done, records.get(job.doc)) for job in registered])
-            indexer.load_step()  # searches wait for the load, so it must continue even if registrations never pause
+            # searches wait for the load, so it must continue even if registrations never pause
+            indexer.load_step()
 
     def _idle(self) -> float | None:
         return self.indexer.idle() if self.indexer is not None else None
@@ -217,7 +222,8 @@ class Background:
         for result in results:
             result.loading = is_loading
         if any(result.mode != job.query.mode for result, job in zip(results, searches, strict=True)):
-            self.jobs.wake()  # the agents have no vectors of the current model; the indexer must embed them
+            # the agents have no vectors of the current model; the indexer must embed them
+            self.jobs.wake()
         self._complete([(job.done, result) for job, result in zip(searches, results, strict=True)])
         if judged:
             self._complete(judged)

@@ -21,7 +21,8 @@ from broker_node.registry.term_lists import TermList, term_list
 from broker_node.registry.vector_records import StoredTerms, Terms, VectorRecord, read_vectors
 from broker_node.storage.interface import Store
 
-STORED_TERMS_CHARS_MAX: Final = 64 * 1024  # a row stays small enough for replication; a load analyses a larger card again
+# a row stays small enough for replication; a load analyses a larger card again
+STORED_TERMS_CHARS_MAX: Final = 64 * 1024
 
 Part = TypeVar("Part")
 
@@ -46,7 +47,8 @@ class Cards:
 
     def __init__(self, store: Store, small_max: int) -> None:
         """The registry is large if it has more than `small_max` documents."""
-        self.places: dict[int, tuple[bytes, int]] = {}  # by document: the key of the agent, and the checksum of the card
+        # by document: the key of the agent, and the checksum of the card
+        self.places: dict[int, tuple[bytes, int]] = {}
         self._store = store
         self._small_max = small_max
         self._outlines: dict[int, Outline] = {}

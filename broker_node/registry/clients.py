@@ -20,7 +20,8 @@ class Presence:
         """`ping` asks the client for a sign of life. It returns False if `on_life` would not follow."""
         self.is_connected = is_connected
         self.is_silent = False
-        self.is_sent_away = False  # its broker ends the connection, and the client may continue its work with another one
+        # its broker ends the connection, and the client may continue its work with another one
+        self.is_sent_away = False
         self.ping = ping
         self._on_life: dict[object, Callable[[], None]] | None = None
 
@@ -57,11 +58,14 @@ class Registrant(NamedTuple):
     presence: Presence = DISCONNECTED
     account: str = ""
     may_create: bool = True
-    is_granted: bool = False  # a grant for the address in the body, or for the one made from the name, replaces the owner token
+    # a grant for the address in the body, or for the one made from the name, replaces the owner
+    # token
+    is_granted: bool = False
     signing_keys: tuple[str, ...] = ()  # the proofs of access/trust.py
     is_user: bool = False  # it has logged in; otherwise its account is its network
     may_overdraw: bool = False  # it may register although its account is full
-    has_grant: Callable[[str], bool] = lambda _mailbox: False  # whether it may read or manage this mailbox without its token
+    # whether it may read or manage this mailbox without its token
+    has_grant: Callable[[str], bool] = lambda _mailbox: False
     names: Names = NO_TENANT  # of the tenant that has added its prefix to the name of the agent
     lease_key: bytes = b""  # of the lease in its header
 

@@ -24,11 +24,13 @@ class Commit(Protocol):
     def atomic(self) -> AbstractContextManager[None]: ...
 
 
-CommitOf = Callable[[bytes], Commit | None]  # for an AGENT key; None if this broker does not lead its slot
+# for an AGENT key; None if this broker does not lead its slot
+CommitOf = Callable[[bytes], Commit | None]
 
 
 def log_failure(failure: Mq9Error | None) -> None:
     """Log errors of writes that no client waits for. After a restart, the registry does these writes again."""
     if failure is not None:
-        level = logging.DEBUG if failure.code == "UNAVAILABLE" else logging.WARNING  # the next leader repeats it
+        # the next leader repeats it
+        level = logging.DEBUG if failure.code == "UNAVAILABLE" else logging.WARNING
         log.log(level, "the registry could not store a change: %s", failure.text)

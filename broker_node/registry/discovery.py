@@ -28,8 +28,10 @@ from mq9.clock import Clock
 from mq9.errors import Mq9Error, error
 from mq9.shares import share_of_one
 
-SEARCHES_WAITING_MAX: Final = 1000  # searches that wait for the ranking thread; the broker rejects further ones
-FIRST_PAGE_SPARE: Final = 32  # hits beyond page 1 that replace dropped ones; most clients never request page 2
+# searches that wait for the ranking thread; the broker rejects further ones
+SEARCHES_WAITING_MAX: Final = 1000
+# hits beyond page 1 that replace dropped ones; most clients never request page 2
+FIRST_PAGE_SPARE: Final = 32
 EXPLAINED_MAX: Final = 50  # agents of a page; each takes about 0.1 ms on the event loop
 DEPTH_FACTOR: Final = 8  # if too few hits remain, the next search is this much deeper
 

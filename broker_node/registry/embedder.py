@@ -27,9 +27,11 @@ from mq9.settings import Settings
 
 log = logging.getLogger("mq9.registry")
 
-RETRY_S_MIN: Final = 30.0  # a change of the model embeds all agents again, so it must not follow every short failure
+# a change of the model embeds all agents again, so it must not follow every short failure
+RETRY_S_MIN: Final = 30.0
 RETRY_S_MAX: Final = 600.0
-CACHED_TEXTS: Final = 2048  # 3 MB; agents often register the same texts again, and clients often repeat queries
+# 3 MB; agents often register the same texts again, and clients often repeat queries
+CACHED_TEXTS: Final = 2048
 SERVICE_WAIT_S: Final = 2.0  # a request can be behind one other call, and clients give up after 5 s
 
 T = TypeVar("T")

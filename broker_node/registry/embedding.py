@@ -31,7 +31,8 @@ log = logging.getLogger("mq9.registry")
 
 Vectors = npt.NDArray[np.float32]
 
-MINILM_TOKENS_MAX: Final = 128  # as in the training; more tokens do not improve the ranking (bench/discovery.py)
+# as in the training; more tokens do not improve the ranking (bench/discovery.py)
+MINILM_TOKENS_MAX: Final = 128
 MINILM_DIMENSIONS: Final = 384
 BLEND_WORDLLAMA_SHARE: Final = 0.3  # the quality is the same from 0.2 to 0.5
 
@@ -84,7 +85,8 @@ class MiniLm:
         for row, text in enumerate(texts):
             ids = np.array([tokenizer.encode(text, MINILM_TOKENS_MAX)], np.int64)
             feeds = {"input_ids": ids, "attention_mask": np.ones_like(ids), "token_type_ids": np.zeros_like(ids)}
-            vectors[row] = run(session, "last_hidden_state", feeds).mean(axis=1)  # the model was trained for this mean
+            # the model was trained for this mean
+            vectors[row] = run(session, "last_hidden_state", feeds).mean(axis=1)
         return unit(vectors)
 
     def is_english(self, text: str) -> bool:
@@ -132,8 +134,10 @@ def open_session(path: Path, threads: int) -> Any:
     options.intra_op_num_threads = threads
     options.inter_op_num_threads = 1
     options.log_severity_level = 3
-    options.enable_cpu_mem_arena = False  # the arena never frees the memory of the largest batch, and saves no time here
-    options.add_session_config_entry("session.intra_op.allow_spinning", "0")  # waiting threads must not use CPU time
+    # the arena never frees the memory of the largest batch, and saves no time here
+    options.enable_cpu_mem_arena = False
+    # waiting threads must not use CPU time
+    options.add_session_config_entry("session.intra_op.allow_spinning", "0")
     try:
         session = onnxruntime.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
     except Exception as failure:  # onnxruntime has its own exception classes
@@ -148,7 +152,8 @@ def run(session: Any, output: str, feeds: dict[str, Any]) -> Vectors:
     """One output of the model for these inputs. Raises EmbeddingFailed."""
     try:
         result: Vectors = session.run([output], feeds)[0]
-    except Exception as failure:  # onnxruntime has its own exception classes, mostly for missing memory
+    except Exception as failure:
+        # onnxruntime has its own exception classes, mostly for missing memory
         raise EmbeddingFailed(f"the model failed: {failure}") from failure
     return result
 

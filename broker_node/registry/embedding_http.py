@@ -20,11 +20,14 @@ from broker_node.registry.embedding import EmbeddingFailed, Vectors, unit
 from mq9.clock import Clock
 from mq9.json_depth import shallow
 
-RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024  # 64 vectors of 4,096 dimensions take about 6 MB as decimal text
-COMPONENT_MAX: Final = 1e18  # its square is still a valid float32; infinity and NaN also fail the comparison
+# 64 vectors of 4,096 dimensions take about 6 MB as decimal text
+RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
+# its square is still a valid float32; infinity and NaN also fail the comparison
+COMPONENT_MAX: Final = 1e18
 READ_BYTES: Final = 64 * 1024
 BATCH_TEXTS_MAX: Final = 64
-TEXT_CHARS_MAX: Final = 8_000  # one text above the token limit of a service (about 8,000) fails the whole batch
+# one text above the token limit of a service (about 8,000) fails the whole batch
+TEXT_CHARS_MAX: Final = 8_000
 
 
 class _Item(msgspec.Struct):

@@ -25,11 +25,15 @@ from broker_node.registry.vector_index import Docs, VectorIndex
 
 log = logging.getLogger("mq9.registry")
 
-KEYWORD_HITS: Final = 1000  # agents whose keyword score counts in a hybrid ranking; the scores of the others are much lower
-MIN_SCORE: Final = 0.1  # default; higher values remove relevant agents from the labelled results (docs/design/registry.md)
-EXPLAINED_QUERIES_MAX: Final = 256  # recent queries whose results can be explained by meaning; up to 5 MB
+# agents whose keyword score counts in a hybrid ranking; the scores of the others are much lower
+KEYWORD_HITS: Final = 1000
+# default; higher values remove relevant agents from the labelled results (docs/design/registry.md)
+MIN_SCORE: Final = 0.1
+# recent queries whose results can be explained by meaning; up to 5 MB
+EXPLAINED_QUERIES_MAX: Final = 256
 EXPLAINED_CHARS_MAX: Final = 4096  # of an agent; limits the time on the event loop
-SCORE_DIGITS: Final = 6  # scores with the same rounded value are equal, and equal scores keep the order of registration
+# scores with the same rounded value are equal, and equal scores keep the order of registration
+SCORE_DIGITS: Final = 6
 
 
 class SearchEngine:
@@ -44,8 +48,10 @@ class SearchEngine:
         self.judge = Judge(self)
         self.unembedded: set[int] = set()  # documents that lack some or all vectors of `space`
         self.space = ""  # vector space of the agents
-        self.query_space = ""  # vector space of the last query; if it differs from `space`, the engine ranks by keywords
-        self._explained: dict[str, Vectors] = {}  # the vectors of recent queries; only the ranking thread changes it
+        # vector space of the last query; if it differs from `space`, the engine ranks by keywords
+        self.query_space = ""
+        # the vectors of recent queries; only the ranking thread changes it
+        self._explained: dict[str, Vectors] = {}
 
     def add(self, card: Card) -> None:
         """Add a document without its vectors. `text.commit` must follow."""
@@ -114,7 +120,8 @@ class SearchEngine:
         match: dict[str, Any] = {}
         if vectors is not None and index is not None and index.dimensions == vectors.shape[1]:
             rows = index.rows(doc)
-            if len(rows) == len(sources):  # otherwise the agent has just changed, or is not embedded yet
+            # otherwise the agent has just changed, or is not embedded yet
+            if len(rows) == len(sources):
                 source = sources[int(np.argmax(meaning(rows @ vectors.T)))]
                 match = {"skill": source.skill, "sentence": source.sentence[:EXPLAINED_CHARS_MAX]}
         texts = (card.name, card.title, *card.tags, *(text for source in sources for text in source))
@@ -201,7 +208,8 @@ def _best(docs: Docs, scores: Vectors, query: SearchQuery, *, complete: bool) ->
     docs = docs[exists]
     values = np.round(np.clip(scores[exists].astype(np.float64), 0, 1), SCORE_DIGITS)
     is_good = values >= (MIN_SCORE if query.min_score is None else query.min_score)
-    complete = complete or not is_good.all()  # the index has proposed the best documents, so all others are worse
+    # the index has proposed the best documents, so all others are worse
+    complete = complete or not is_good.all()
     docs, values = docs[is_good], values[is_good]
     total = len(docs)
     if total > query.depth:

@@ -21,12 +21,14 @@ from mq9.json_depth import shallow
 STRINGS_MAX: Final = 5_000  # strings examined in one body
 CHARS_MAX: Final = 128 * 1024  # total length of the searchable texts
 LEAF_CHARS_MAX: Final = 8 * 1024  # used from one string
-SKILL_TEXTS_MAX: Final = 1024  # skills and examples of one agent together; each has a vector of 1.5 kB
+# skills and examples of one agent together; each has a vector of 1.5 kB
+SKILL_TEXTS_MAX: Final = 1024
 SKILL_CHARS_MIN: Final = 256  # of each of them, also beyond CHARS_MAX
 TAGS_MAX: Final = 128
 TAG_CHARS_MAX: Final = 128
 TAGS_CHARS_MAX: Final = TAGS_MAX * TAG_CHARS_MAX  # of a string with commas
-UNBROKEN_CHARS_MAX: Final = 256  # a longer part without a space is data (base64, a signed URL, a line of a table), not text
+# a longer part without a space is data (base64, a signed URL, a line of a table), not text
+UNBROKEN_CHARS_MAX: Final = 256
 
 _CARD_KEYS: Final = ("agent_card", "agentCard", "card")
 _SKILL_KEYS: Final = ("skills", "tools", "functions", "abilities", "capabilities")
@@ -104,7 +106,8 @@ def flatten(name: str, body: dict[str, Any], tenant_prefix: str = "") -> CardTex
     budget = _Budget()
     cards = cards_of(body)
     title = next((value.strip()[:LEAF_CHARS_MAX] for card in cards if isinstance(value := card.get("name"), str)), "")
-    title = (title or name).removeprefix(tenant_prefix)  # the tenant tells nothing of what the agent does
+    # the tenant tells nothing of what the agent does
+    title = (title or name).removeprefix(tenant_prefix)
     title = title if title != name else ""
     budget.seen |= {name, title}
     sources = [*cards, body]

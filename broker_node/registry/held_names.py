@@ -22,7 +22,8 @@ from mq9.shares import Shares
 def is_owner(hold: Hold, body: AgentBody, client: Registrant) -> bool:
     """Whether the client may use or release the name."""
     has_token = bool(hold.owner_hash) and hmac.compare_digest(hold.owner_hash, body.owner_hash)
-    is_moving = "instance" in body.fields and body.mailbox != hold.mailbox  # its program has chosen another mailbox
+    # its program has chosen another mailbox
+    is_moving = "instance" in body.fields and body.mailbox != hold.mailbox
     is_same_account = client.account == hold.account and (client.is_user or is_moving or not hold.has_lasting_token)
     return has_token or (is_same_account and client is not NOBODY) or client.has_grant(hold.mailbox)
 
@@ -46,8 +47,10 @@ class HeldNames:
         self._may_store = may_store
         self._has_users = has_users
         self._shares = Shares(limit)
-        self._by_slot: dict[bytes, dict[bytes, Hold]] = {}  # by the beginning of the key of the agent, and by this key
-        self._checks: OrderedDict[bytes, int] = OrderedDict()  # by the key of the agent: when to look for its mailbox
+        # by the beginning of the key of the agent, and by this key
+        self._by_slot: dict[bytes, dict[bytes, Hold]] = {}
+        # by the key of the agent: when to look for its mailbox
+        self._checks: OrderedDict[bytes, int] = OrderedDict()
 
     def __iter__(self) -> Iterator[Hold]:
         return (hold for holds in self._by_slot.values() for hold in holds.values())

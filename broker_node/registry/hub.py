@@ -13,7 +13,8 @@ import threading
 from pathlib import Path
 from typing import Final
 
-from huggingface_hub import constants  # the rest of this package takes 0.5 s and 14 MB, so only a download imports it
+# the rest of this package takes 0.5 s and 14 MB, so only a download imports it
+from huggingface_hub import constants
 
 log = logging.getLogger("mq9.registry")
 
@@ -31,9 +32,12 @@ def download() -> Path:
     """Download the file if it is not in the cache. Raises many kinds of exceptions."""
     from huggingface_hub import hf_hub_download  # noqa: PLC0415  see above
 
-    logging.getLogger("huggingface_hub").setLevel(logging.ERROR)  # it has a log format of its own, and we log the result
-    constants.HF_HUB_DISABLE_XET = True  # the other way to download can replace the SIGINT handler of the process
-    constants.HF_HUB_DISABLE_TELEMETRY = True  # it would make another request, and report which tools run on this machine
+    # it has a log format of its own, and we log the result
+    logging.getLogger("huggingface_hub").setLevel(logging.ERROR)
+    # the other way to download can replace the SIGINT handler of the process
+    constants.HF_HUB_DISABLE_XET = True
+    # it would make another request, and report which tools run on this machine
+    constants.HF_HUB_DISABLE_TELEMETRY = True
     return Path(hf_hub_download(REPOSITORY, NAME, revision=REVISION))
 
 

@@ -29,12 +29,17 @@ from broker_node.storage.interface import Store
 
 log = logging.getLogger("mq9.registry")
 
-TEXTS_PER_STEP: Final = 64  # texts embedded between two checks for new jobs: about a quarter of a second
-TEXTS_AT_ONCE: Final = 32  # of each agent. The further texts of a large card can follow in the background
+# texts embedded between two checks for new jobs: about a quarter of a second
+TEXTS_PER_STEP: Final = 64
+# of each agent. The further texts of a large card can follow in the background
+TEXTS_AT_ONCE: Final = 32
 FURTHER_TEXTS_MAX: Final = 192  # for which a group of registrations waits: about a second
-LOAD_PER_STEP: Final = 2000  # agents that a load adds between two checks for new jobs: 50 ms, or 0.4 s without stored terms
-TERMS_PER_STEP: Final = 64  # cards whose terms are stored between two checks for new jobs: about 20 ms
-EMBEDDED_WITH_LOAD_MAX: Final = 128  # if a load leaves at most this many agents without vectors, searches wait for them: 1 s
+# agents that a load adds between two checks for new jobs: 50 ms, or 0.4 s without stored terms
+LOAD_PER_STEP: Final = 2000
+# cards whose terms are stored between two checks for new jobs: about 20 ms
+TERMS_PER_STEP: Final = 64
+# if a load leaves at most this many agents without vectors, searches wait for them: 1 s
+EMBEDDED_WITH_LOAD_MAX: Final = 128
 PROBE_S: Final = 5.0  # time between two checks of a failed model
 NOT_READY_S: Final = 0.5  # the same for a model that is not ready yet
 
@@ -81,10 +86,12 @@ class Indexer:
         self._in_progress = in_progress
         self._loads = 0  # loads that have started and not finished
         self._docs = engine.cards.places  # all searchable documents
-        self._unloaded: dict[int, tuple[bytes, int]] = {}  # stored documents that are not searchable yet
+        # stored documents that are not searchable yet
+        self._unloaded: dict[int, tuple[bytes, int]] = {}
         self._lacking: deque[int] = deque()  # documents without vectors of the current model
         self._unfinished: dict[int, _Known] = {}  # those of them that have a part of their vectors
-        self._without_terms: deque[int] = deque()  # loaded documents of a large registry whose terms are not stored
+        # loaded documents of a large registry whose terms are not stored
+        self._without_terms: deque[int] = deque()
         self._model_id = ""  # the model for which `_lacking` is complete
         self.reused = 0  # number of vectors that came from the store
         self.rests = 0  # how often the thread had no work; tests and benchmarks wait for it
@@ -150,7 +157,8 @@ class Indexer:
         if self._unloaded:
             self._load_some()
         if self._loads and not self._unloaded:
-            self.engine.text.commit()  # only one, because each makes a segment that tantivy must merge
+            # only one, because each makes a segment that tantivy must merge
+            self.engine.text.commit()
             if 0 < len(self._lacking) <= EMBEDDED_WITH_LOAD_MAX and self._embed_some() and self._lacking:
                 return
             self._load_tracker.finish(self._loads)
@@ -230,7 +238,8 @@ class Indexer:
         if self._lacking or (engine.vectors is not None and engine.vectors.step()):
             return 0.0
         if engine.embedder.is_service and self._docs:
-            with suppress(EmbeddingFailed):  # otherwise the first routed request would wait for this
+            # otherwise the first routed request would wait for this
+            with suppress(EmbeddingFailed):
                 engine.judge.calibration()
         return PROBE_S if engine.embedder.is_failing else None
 
@@ -274,7 +283,8 @@ class Indexer:
         try:
             records = self._add_vectors(agents, TEXTS_PER_STEP - TEXTS_AT_ONCE)
         except EmbeddingFailed:
-            self._lacking.extendleft(agent.doc for agent in reversed(agents))  # the cache may soon have their vectors
+            # the cache may soon have their vectors
+            self._lacking.extendleft(agent.doc for agent in reversed(agents))
             return False
         self._store_changed(agents, records)
         return True
@@ -333,7 +343,8 @@ class Indexer:
             self._model_id = engine.embedder.model_id
         assert engine.vectors is not None
         is_whole = len(vectors) == len(agent.texts)
-        if is_whole or doc not in self._unfinished:  # each replacement leaves removed rows in the index
+        # each replacement leaves removed rows in the index
+        if is_whole or doc not in self._unfinished:
             engine.vectors.add(doc, vectors)
         if is_whole:
             engine.unembedded.discard(doc)

@@ -97,7 +97,8 @@ class Instances:
     def register(self, change: Change, card: Registration, current: Registration | None, presence: Presence) -> bool:
         """Returns whether the card becomes that of the agent. Raises LIMIT_EXCEEDED."""
         agent, instance_id = change.agent, instance_of(card)
-        if current is None or current.owner_hash != card.owner_hash:  # no card from before the owner may return
+        # no card from before the owner may return
+        if current is None or current.owner_hash != card.owner_hash:
             self._dissolve(change)
             return True
         if not instance_id:

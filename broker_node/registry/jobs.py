@@ -45,7 +45,8 @@ class RemoveJob:
 class LoadJob:
     """Make stored agents searchable, after a start or when the broker becomes the leader of a slot."""
 
-    stored: dict[int, tuple[bytes, int]]  # by document number: the AGENT key, and the checksum of the card
+    # by document number: the AGENT key, and the checksum of the card
+    stored: dict[int, tuple[bytes, int]]
 
 
 Job = IndexJob | RemoveJob | LoadJob
@@ -92,7 +93,8 @@ class Frequencies:
 
     documents: int
     with_term: tuple[int, ...]
-    lengths: tuple[int, ...] = ()  # the number of terms in each field; only counted for a client that does not see all agents
+    # the number of terms in each field; only counted for a client that does not see all agents
+    lengths: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +126,8 @@ class SearchQuery:
     vectors: QueryVectors | None = None
     min_score: float | None = None  # None: the default of the mode
     explain: bool = False  # keep the vectors of the query for `SearchEngine.explain`
-    visible: list[int] | None = None  # the result is as if the engine had only these documents; they include `only`
+    # the result is as if the engine had only these documents; they include `only`
+    visible: list[int] | None = None
 
 
 @dataclass(slots=True)
@@ -165,7 +168,8 @@ class FitResult:
     found: dict[int, Evidence] = field(default_factory=dict)
     mode: str = ""
     is_complete: bool = True  # a deeper search would find no more
-    missing: set[int] = field(default_factory=set)  # documents that the indexing thread was adding or removing
+    # documents that the indexing thread was adding or removing
+    missing: set[int] = field(default_factory=set)
     unread: set[int] = field(default_factory=set)  # those of them whose cards are not in the store
     vectors: QueryVectors | None = None
     obstacle: str = ""

@@ -12,9 +12,11 @@ from typing import Final
 from broker_node.registry.tokenizer import WordPiece, split_words
 
 CHARS_MAX: Final = 512  # examined at the start of a text
-WORD_PIECES_MAX: Final = 3  # a word with more pieces is often a name; words in other scripts count like this, too
+# a word with more pieces is often a name; words in other scripts count like this, too
+WORD_PIECES_MAX: Final = 3
 PIECES_MAX: Final = 1.6  # for each word of an English text
-FUNCTION_WORD_PIECES: Final = 2  # an English function word counts as so many pieces less, a foreign one as so many more
+# an English function word counts as so many pieces less, a foreign one as so many more
+FUNCTION_WORD_PIECES: Final = 2
 
 _ENGLISH_TEXT: Final = """
     and are by can for from have how i is it me my need of or that the this to what which with you your
@@ -25,7 +27,8 @@ _FOREIGN_TEXT: Final = """
     les los ma med mit na nicht nu och og os para pe per por pour pro que se som sur til uma un una und une untuk van voor von
     vor yang zu
 """
-_FOREIGN: Final = frozenset(_FOREIGN_TEXT.split())  # without accents, like the words of `split_words`
+# without accents, like the words of `split_words`
+_FOREIGN: Final = frozenset(_FOREIGN_TEXT.split())
 
 
 def is_english(text: str, vocabulary: WordPiece) -> bool:

@@ -24,14 +24,16 @@ from mq9.clock import Clock
 from mq9.errors import Mq9Error
 
 _VISITS_PER_TURN: Final = 200
-_RESUMED_MS_MAX: Final = 600_000  # then a loaded agent without a sign of life is silent, however rare its heartbeats are
+# then a loaded agent without a sign of life is silent, however rare its heartbeats are
+_RESUMED_MS_MAX: Final = 600_000
 
 
 class Rights(NamedTuple):
     """Who may renew an agent. The defaults are for a broker without access control."""
 
     policy: Callable[[], object] = lambda: None  # another object after each change
-    until_ms: Callable[[Author | None, str], float] = lambda _author, _name: inf  # real time; 0: it may not manage the agent
+    # real time; 0: it may not manage the agent
+    until_ms: Callable[[Author | None, str], float] = lambda _author, _name: inf
 
 
 @holds(for_requests="_visits")
@@ -241,7 +243,8 @@ def _silent_ms(agent: Agent, pulse: Pulse) -> int:
     silent_ms = agent.offline_ms if agent.offline_ms != NEVER_MS else since_ms + HEARTBEATS_MISSED_MAX * pulse.gap_ms
     if max(pulse.beat_ms, agent.seen_ms) < pulse.loaded_ms:
         return min(silent_ms, pulse.resumed_ms + _RESUMED_MS_MAX)
-    return max(silent_ms, pulse.beat_ms + 1000 * HEARTBEATS_MISSED_MAX)  # the deadlines move only after the commit of a change
+    # the deadlines move only after the commit of a change
+    return max(silent_ms, pulse.beat_ms + 1000 * HEARTBEATS_MISSED_MAX)
 
 
 def _row_of(agent: Agent, pulse: Pulse, now_ms: int) -> PulseRow:

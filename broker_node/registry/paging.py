@@ -16,7 +16,8 @@ from typing import Final, Generic, Protocol, TypeVar
 from broker_node.registry.requests import DiscoverParams
 
 KEPT_DEPTH: Final = 1000  # hits that the broker ranks and keeps if the page itself needs fewer
-KEPT_RANKINGS: Final = 256  # fewer if they are deeper: all together have as many hits as 256 rankings of KEPT_DEPTH
+# fewer if they are deeper: all together have as many hits as 256 rankings of KEPT_DEPTH
+KEPT_RANKINGS: Final = 256
 KEPT_MS: Final = 60_000
 QUERY_KEY_CHARS_MAX: Final = 256  # for a longer query, the key contains its digest
 ANY_CONNECTION: Final = -1
@@ -46,7 +47,8 @@ class Ranking(Generic[Entry]):
     mode: str
     made_ms: int
     newest: int  # `order` of the newest agent at that time
-    partial: bool = False  # some agents were not searchable yet, or some brokers of the cluster did not reply
+    # some agents were not searchable yet, or some brokers of the cluster did not reply
+    partial: bool = False
 
     def covers(self, params: DiscoverParams) -> bool:
         """Whether the ranking contains the requested page."""

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 from mq9.limits import RECLAIM_TICK_S
 
 RECONNECT_MS_MAX: Final = 10_000  # a client may have given up its connection during a pause
-PAUSES_MAX: Final = 1024  # an agent that has been silent for more pauses gets no time for the oldest
+# an agent that has been silent for more pauses gets no time for the oldest
+PAUSES_MAX: Final = 1024
 
 
 class _Pause(NamedTuple):
@@ -22,7 +23,8 @@ class Pauses:
     """Finds pauses in the broker time, so a frozen process, a sleeping machine and a step of the cluster's time are alike."""
 
     def __init__(self, now_ms: int) -> None:
-        self.gap_ms_max = 2000 * RECLAIM_TICK_S  # without a pause, the broker calls `observe` at each tick
+        # without a pause, the broker calls `observe` at each tick
+        self.gap_ms_max = 2000 * RECLAIM_TICK_S
         self._observed_ms = now_ms
         self._total_ms = 0
         self._pauses: deque[_Pause] = deque(maxlen=PAUSES_MAX)

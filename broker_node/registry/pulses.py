@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 HELD_MS: Final = 1 << 61  # deadlines that count from this time never come
 NEVER_MS: Final = 1 << 62
-GAP_MS_MIN: Final = 20_000  # so that a few quick reports do not look like a fast heartbeat that has stopped
+# so that a few quick reports do not look like a fast heartbeat that has stopped
+GAP_MS_MIN: Final = 20_000
 
 
 class Renewal(msgspec.Struct, array_like=True, frozen=True):
@@ -31,7 +32,8 @@ class Lease:
     """The instances of one client that this broker leads. While it is held, they have no deadlines of their own."""
 
     key: bytes
-    members: dict[Agent, int] = field(default_factory=dict)  # each with the number of its instances in this lease
+    # each with the number of its instances in this lease
+    members: dict[Agent, int] = field(default_factory=dict)
     count: int = 0  # of all these instances
     is_held: bool = False
     seen_ms: int = 0  # the last KEEPALIVE
@@ -67,7 +69,8 @@ class Pulse:
     beat_ms: int = 0  # its last REGISTER or REPORT on this broker
     gap_ms: int = GAP_MS_MIN  # between the last two
     loaded_ms: int = 0  # when a leader has loaded it as running
-    resumed_ms: int = 0  # that time, or a later one after a pause of the broker; no deadline counts from an earlier time
+    # that time, or a later one after a pause of the broker; no deadline counts from an earlier time
+    resumed_ms: int = 0
     due_ms: int = NEVER_MS  # when `row` is outdated
 
     @property

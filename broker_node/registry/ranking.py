@@ -22,11 +22,14 @@ from broker_node.registry.embedding import Vectors
 from broker_node.registry.flatten import SKILL_TEXTS_MAX, CardText, SkillText, first_sentence
 
 MEANING_SHARE: Final = 0.7  # the quality is the same from 0.65 to 0.8
-CLAUSE_SHARE: Final = 0.3  # the quality is the same from 0.2 to 0.5; the clauses improve queries that describe two tasks
+# the quality is the same from 0.2 to 0.5; the clauses improve queries that describe two tasks
+CLAUSE_SHARE: Final = 0.3
 CLAUSES_MAX: Final = 12  # of one query; limits the time for embedding it
 CLAUSE_WORDS_MIN: Final = 3
-VECTORS_MAX: Final = 1 + SKILL_TEXTS_MAX  # of one agent: first the agent itself, then its skills, then their examples
-QUERY_CHARS_MAX: Final = 8192  # characters of a query that are embedded; the model reads 128 tokens of each clause
+# of one agent: first the agent itself, then its skills, then their examples
+VECTORS_MAX: Final = 1 + SKILL_TEXTS_MAX
+# characters of a query that are embedded; the model reads 128 tokens of each clause
+QUERY_CHARS_MAX: Final = 8192
 
 _CLAUSE_END: Final = re.compile(r"(?<=[.!?;؟؛।])\s+|(?<=[。！？；，])|[,،]\s+|\n+|\s(?:and|then|also|but)\s+")
 _DENIAL: Final = re.compile(

@@ -31,7 +31,8 @@ DEPRECATED: Final = "deprecated"
 REVOKED: Final = "revoked"
 STATES: Final = (ACTIVE, DEPRECATED, REVOKED)
 
-UNKNOWN_KEY: Final = "?"  # begins the last of `signing_keys` if a signature is from a key that the broker did not have
+# begins the last of `signing_keys` if a signature is from a key that the broker did not have
+UNKNOWN_KEY: Final = "?"
 
 Record = TypeVar("Record")
 
@@ -61,13 +62,18 @@ class Registration(msgspec.Struct, array_like=True, frozen=True):
     status: str
     tags: tuple[str, ...]
     body: bytes
-    owner_hash: bytes = b""  # of the owner token in the mailbox address; empty: every client may change the agent
+    # of the owner token in the mailbox address; empty: every client may change the agent
+    owner_hash: bytes = b""
     account: str = ""  # whose quotas apply if the broker creates the mailbox
     may_create: bool = True  # whether the client was allowed to create the mailbox
-    mailbox_order: int = 0  # grows with the time at which the agent got this mailbox, see `order_at`; 0: when it was created
-    signing_keys: tuple[str, ...] = ()  # thumbprints of the keys whose signatures cover the registration
+    # grows with the time at which the agent got this mailbox, see `order_at`; 0: when it was
+    # created
+    mailbox_order: int = 0
+    # thumbprints of the keys whose signatures cover the registration
+    signing_keys: tuple[str, ...] = ()
     restricted: bytes = b""  # the JSON of `restricted_fields`, which are not in `body`
-    name_order: int = 0  # `mailbox_order` of the first registration of this owner; 0: this one is the first
+    # `mailbox_order` of the first registration of this owner; 0: this one is the first
+    name_order: int = 0
     tenant_prefix: str = ""  # that the broker has added to the name
 
     @property
@@ -108,7 +114,8 @@ class InstanceRow(msgspec.Struct, array_like=True, frozen=True):
 
     id: str
     place: int
-    card: Registration | None  # with the status and the intervals of its last report; None: it has lapsed
+    # with the status and the intervals of its last report; None: it has lapsed
+    card: Registration | None
 
 
 class PulseRow(msgspec.Struct, array_like=True, frozen=True):

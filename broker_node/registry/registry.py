@@ -75,13 +75,15 @@ from mq9.shares import Shares
 if TYPE_CHECKING:
     from broker_node.registry.vector_records import VectorRecord
 
-PENDING_MAX: Final = 10_000  # registrations without a reply; the broker rejects further ones, and the client may retry
+# registrations without a reply; the broker rejects further ones, and the client may retry
+PENDING_MAX: Final = 10_000
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024  # the same for the size of their bodies
 
 OnRegistered = Callable[[Mq9Error | None, str], None]  # with the address of the agent
 
 _U16: Final = struct.Struct(">H")
-_HEARTBEAT_BYTES: Final = 1024  # a REPORT up to this size needs no free space, so that a running agent does not become offline
+# a REPORT up to this size needs no free space, so that a running agent does not become offline
+_HEARTBEAT_BYTES: Final = 1024
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -95,7 +97,8 @@ class _Pending:
     done: OnRegistered
     is_stored: bool = False
     is_indexed: bool = False
-    is_cancelled: bool = False  # another broker leads the slot now, and the client has received an error
+    # another broker leads the slot now, and the client has received an error
+    is_cancelled: bool = False
     report: Report | None = None  # a REPORT that arrived later
     vectors: VectorRecord | None = None
 
@@ -104,12 +107,16 @@ class RegistryHost(NamedTuple):
     """What the registry asks its broker. The defaults are for a registry without one."""
 
     space: AgentSpace | None = None  # counts the agents for the disk space of their users
-    signer_of: Callable[[Proofs], str] = lambda _keys: ""  # the trusted signer that has one of the keys
-    verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys  # with the present keys
+    # the trusted signer that has one of the keys
+    signer_of: Callable[[Proofs], str] = lambda _keys: ""
+    # with the present keys
+    verify: Callable[[Registration], Proofs] = lambda registration: registration.signing_keys
     may_hold_names: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
-    has_users: Callable[[], bool] = lambda: False  # then an agent without an owner token belongs to its user
+    # then an agent without an owner token belongs to its user
+    has_users: Callable[[], bool] = lambda: False
     make_embedder: MakeEmbedder | None = None  # replaces the embedding model of the settings
-    may_track_instances: Callable[[], bool] = lambda: True  # False while the cluster has older brokers
+    # False while the cluster has older brokers
+    may_track_instances: Callable[[], bool] = lambda: True
     may_keep_pulses: Callable[[], bool] = lambda: True  # the same
     rights: Rights = Rights()
 
@@ -154,7 +161,8 @@ class Registry:
         self._space = host.space
         self.background = Background(store, settings, clock, call_soon_threadsafe, self._store_vectors, host.make_embedder)
         self.discovery = Discovery(self.table, store, clock, self.background)
-        self.slots: dict[int, int] = {}  # in a cluster: the loaded slots, each with the number of its load
+        # in a cluster: the loaded slots, each with the number of its load
+        self.slots: dict[int, int] = {}
         self._store = store
         self._commit_of: CommitOf = lambda _: commit
         self._slot_count = limits.SLOTS
@@ -163,7 +171,8 @@ class Registry:
         self._docs = count(1)
         self._load_ids = count(1)
         self._last_order = 0
-        self._staged: dict[str, _Pending | None] = {}  # the newest change of a name that is not active yet; None: UNREGISTER
+        # the newest change of a name that is not active yet; None: UNREGISTER
+        self._staged: dict[str, _Pending | None] = {}
         self._is_closed = False
         self._in_progress: set[_Pending] = set()
         self._pending = Shares(PENDING_MAX)  # registrations in progress
@@ -172,7 +181,8 @@ class Registry:
         self._moves = SlotMoves(self._drop_slot, call_soon_threadsafe)
         self.after_moves, self.is_moving = self._moves.then, self._moves.is_moving
         self._parked = ParkedDocuments()
-        self._damaged: set[int] = set()  # slots that are not loaded, because another broker has an intact copy
+        # slots that are not loaded, because another broker has an intact copy
+        self._damaged: set[int] = set()
         self.unknown_keys = UnknownKeys(self.table, store, clock, self._open_commit, host.verify)
 
     # --- Start and stop ---------------------------------------------------------------------------------------
@@ -367,7 +377,8 @@ class Registry:
         self._pending_bytes.add(registration.account, registration.size_bytes)
         has_same_card = staged is None and current is not None and is_same_card(registration, current)
         if is_same or (has_same_card and self.background.is_ready):
-            pending.doc = agent.doc  # the card has not changed, so its document in the indexes is still valid
+            # the card has not changed, so its document in the indexes is still valid
+            pending.doc = agent.doc
             pending.is_indexed = True
         else:
             self._index(pending, upsert=has_vectors)
@@ -470,7 +481,8 @@ class Registry:
             self._check_owner(body, previous, client)
         commit = self._commit_for(agent.key)
         change = self._change(agent, commit, now_ms)
-        with commit.atomic():  # the last row of a roster goes only with the registration of its card
+        # the last row of a roster goes only with the registration of its card
+        with commit.atomic():
             if self.instances.unregister(change, body, client.presence):
                 self._settle_then(change, done)
                 return
@@ -492,7 +504,8 @@ class Registry:
         self.release(hold, done)
 
     def _remove(self, agent: Agent, commit: Commit, done: Done) -> None:
-        agent.is_unregistering = True  # its pending registrations receive a reply, but do not become active
+        # its pending registrations receive a reply, but do not become active
+        agent.is_unregistering = True
         self._delete_rows(agent, commit)
         self._staged[agent.name] = None
         commit.then(self._on_unregistered, agent, done)
@@ -661,7 +674,8 @@ class Registry:
 
     def _agent_for(self, name: str, now_ms: int) -> Agent:
         """The Agent object for a new registration of this name."""
-        if (stopped := self._stopped(name)) is not None:  # it stays in the table until its successor is active
+        # it stays in the table until its successor is active
+        if (stopped := self._stopped(name)) is not None:
             self._delete_rows(stopped, self._commit_for(stopped.key), keeps_vectors=True)
             return self._new_agent(name, now_ms)
         staged = self._staged.get(name)
@@ -775,7 +789,8 @@ class Registry:
         become active in order.
         """
         if pending.is_cancelled:
-            self.background.submit(RemoveJob([pending.doc]))  # the thread indexed it after the removal in `unload_shard`
+            # the thread indexed it after the removal in `unload_shard`
+            self.background.submit(RemoveJob([pending.doc]))
             return
         if not (pending.is_stored and pending.is_indexed):
             return
@@ -848,7 +863,8 @@ class Registry:
         if self._staged.get(agent.name, agent) is None:
             del self._staged[agent.name]
         agent.is_unregistering = failure is None
-        before = self.table.by_name.get(agent.name, agent)  # a stopped one, if `agent` has never become active
+        # a stopped one, if `agent` has never become active
+        before = self.table.by_name.get(agent.name, agent)
         for each in (agent, before) if before.is_stopped else (agent,):
             if failure is None and not each.gone:
                 self.table.remove(each)

@@ -26,9 +26,11 @@ from broker_node.registry.jobs import TextVectors
 log = logging.getLogger("mq9.registry")
 
 WORDS_MAX: Final = 256  # of one message, without stop words: about 2,000 characters of English
-WORDS_WEIGHT: Final = 0.5  # with 1, a single common word outweighs the meaning; the quality is similar from 0.3
+# with 1, a single common word outweighs the meaning; the quality is similar from 0.3
+WORDS_WEIGHT: Final = 0.5
 NEIGHBOUR_WEIGHT: Final = 0.25  # the quality is the same from 0.2 to 0.4
-_K1: Final = 1.2  # this and the next one: the parameters of BM25, as in the keyword index of the agents
+# this and the next one: the parameters of BM25, as in the keyword index of the agents
+_K1: Final = 1.2
 _B: Final = 0.75
 _WORD_BYTES: Final = 4
 

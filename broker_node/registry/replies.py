@@ -15,7 +15,8 @@ from broker_node.registry.requests import RESTRICTED
 from broker_node.registry.visibility import Visibility
 from mq9.limits import FETCH_BYTES_MAX
 
-REPLY_BYTES_MAX: Final = FETCH_BYTES_MAX  # bodies in one reply; a reply contains further agents without their bodies
+# bodies in one reply; a reply contains further agents without their bodies
+REPLY_BYTES_MAX: Final = FETCH_BYTES_MAX
 DESCRIPTION_CHARS_MAX: Final = 2000
 
 _encoder: Final = msgspec.json.Encoder()

@@ -64,7 +64,8 @@ class AgentBody:
     name: str
     mailbox: str  # that the body or the card in it names; empty if there is none
     mailbox_uri: str
-    has_name: bool  # False: the body has only a mailbox, and the command is for the agent with this mailbox
+    # False: the body has only a mailbox, and the command is for the agent with this mailbox
+    has_name: bool
     fields: dict[str, Any]
     owner_hash: bytes = b""  # of the owner token in the mailbox address
     ttl_s: int | None = None
@@ -125,7 +126,8 @@ class DiscoverRequest(msgspec.Struct):
     explain: bool | None = None
     owner: str | None = None
     verified: bool | None = None
-    check_grant: bool | None = None  # for a client that keeps cards, and must tell a hidden name from an absent agent
+    # for a client that keeps cards, and must tell a hidden name from an absent agent
+    check_grant: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +178,8 @@ def parse_agent(payload: bytes, *, name_only: bool = False, names: Names = NO_TE
         raise error("PAYLOAD_EMPTY")
     if len(payload) > limits.AGENT_RECORD_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=limits.AGENT_RECORD_BYTES_MAX)
-    if payload.count(b"{") + payload.count(b"[") > limits.AGENT_RECORD_OBJECTS_MAX:  # also those in texts, which can be JSON
+    # also those in texts, which can be JSON
+    if payload.count(b"{") + payload.count(b"[") > limits.AGENT_RECORD_OBJECTS_MAX:
         raise error("INVALID_REQUEST", reason=f"more than {limits.AGENT_RECORD_OBJECTS_MAX} objects and lists")
     fields = _decode_object(payload)
     address = _read_address(_string(fields, "mailbox"))
@@ -205,7 +208,8 @@ def parse_agent(payload: bytes, *, name_only: bool = False, names: Names = NO_TE
         owner_hash=owner_hash,
         ttl_s=_seconds(fields, "ttl", limits.TTL_S_MAX),
         heartbeat_s=_seconds(fields, "heartbeat", HEARTBEAT_S_MAX),
-        state=state if state in STATES else None,  # `state` is a common word, so agents may use it with another meaning
+        # `state` is a common word, so agents may use it with another meaning
+        state=state if state in STATES else None,
         status=status if isinstance(status, str) and 0 < len(status) <= STATUS_CHARS_MAX else None,
         label=_label(fields),
         tags=tags_of(fields),

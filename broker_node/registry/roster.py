@@ -16,7 +16,9 @@ from broker_node.registry.records import InstanceRow, Registration, Report
 from mq9.limits import AGENT_INSTANCE_PLACE_S
 
 HEARTBEATS_MISSED_MAX: Final = 3  # one lost or late report must not make an agent unavailable
-SILENT_MS: Final = 60_000  # an agent without heartbeats that has disconnected is not `online` for longer after its last request
+# an agent without heartbeats that has disconnected is not `online` for longer after its last
+# request
+SILENT_MS: Final = 60_000
 # An agent reports one of these statuses if nobody can use it at the moment.
 UNAVAILABLE: Final = frozenset(("offline", "unavailable", "down", "stopped"))
 UNNAMED: Final = "\0"  # the id of the instance that sends heartbeats without `instance`

@@ -26,7 +26,8 @@ from broker_node.registry.replies import full_item, short_item
 from broker_node.registry.requests import DiscoverParams
 from mq9.errors import NotFound
 
-ITEMS_BYTES_MAX: Final = 1024 * 1024  # agents in one reply to another broker, which then requests the rest
+# agents in one reply to another broker, which then requests the rest
+ITEMS_BYTES_MAX: Final = 1024 * 1024
 
 _encoder: Final = msgspec.json.Encoder()
 

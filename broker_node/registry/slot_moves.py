@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import Final
 
 AGENTS_PER_TURN: Final = 200  # on average: about 5 ms
-AGENTS_AHEAD_MAX: Final = 2000  # by which commands may exceed that; all slots at once would cost a large broker its lease
+# by which commands may exceed that; all slots at once would cost a large broker its lease
+AGENTS_AHEAD_MAX: Final = 2000
 
 
 class SlotMoves:
@@ -18,7 +19,8 @@ class SlotMoves:
 
     def __init__(self, drop_slot: Callable[[int], int], call_soon: Callable[[Callable[[], None]], object]) -> None:
         """`drop_slot` must remove the slot from `leaving`."""
-        self.arriving: dict[int, Callable[[], int]] = {}  # slots that are not loaded yet, each with the function for that
+        # slots that are not loaded yet, each with the function for that
+        self.arriving: dict[int, Callable[[], int]] = {}
         self.leaving: set[int] = set()  # slots of other brokers whose agents are still in the table
         self._drop_slot = drop_slot
         self._call_soon = call_soon

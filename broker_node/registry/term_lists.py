@@ -23,7 +23,8 @@ _LOW_BITS: Final = (1 << 16) - 1
 # Tantivy stores the length of a field in one byte, and so rounds it down to one of these.
 _LENGTHS: Final = np.asarray([*range(40), *(24 + (digits << shift) for shift in range(1, 28) for digits in range(8, 16))])
 
-TermList = tuple[bytes, bytes, str]  # the length of each field; the hashes of their terms; the words of the name, each after NUL
+# the length of each field; the hashes of their terms; the words of the name, each after NUL
+TermList = tuple[bytes, bytes, str]
 
 
 def term_list(terms: Terms) -> TermList:
@@ -63,7 +64,8 @@ class Occurrences:
         is_possible[wanted & _LOW_BITS] = True
         places = np.flatnonzero(is_possible[corpus.low_bits])
         found, term = np.nonzero(hashes[places, None] == wanted)
-        text = np.searchsorted(lengths.cumsum(), places[found], side="right")  # a text is one field of one document
+        # a text is one field of one document
+        text = np.searchsorted(lengths.cumsum(), places[found], side="right")
         pairs, self._counts = np.unique(text * len(terms) + term, return_counts=True)
         text, term = np.divmod(pairs, max(len(terms), 1))
         self._documents, self._fields = np.divmod(text, field_count)

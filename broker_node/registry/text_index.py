@@ -21,14 +21,20 @@ from broker_node.registry.jobs import Frequencies
 from broker_node.registry.term_lists import Corpus, Occurrences, TermList
 from broker_node.registry.vector_records import Terms
 
-NAME_BOOST: Final = 0.7  # added to the score of the name in `text`; the quality is the same from 0.5 to 1 (bench/discovery.py)
-DETAILS_BOOST: Final = 0.3  # for the text after the first sentence of a skill, usually arguments; same quality from 0.2 to 0.5
-PREFIX_BOOST: Final = 0.1  # low, so that a name that only begins with a query word ranks below every exact match of the word
+# added to the score of the name in `text`; the quality is the same from 0.5 to 1
+# (bench/discovery.py)
+NAME_BOOST: Final = 0.7
+# for the text after the first sentence of a skill, usually arguments; same quality from 0.2 to 0.5
+DETAILS_BOOST: Final = 0.3
+# low, so that a name that only begins with a query word ranks below every exact match of the word
+PREFIX_BOOST: Final = 0.1
 PREFIX_CHARS_MIN: Final = 2
 QUERY_CHARS_MAX: Final = 8192  # characters of a query that are analysed
 QUERY_WORDS_MAX: Final = 256  # words of a query that are compared with the text of a result
-WRITER_HEAP_BYTES: Final = 32 * 1024 * 1024  # the minimum of tantivy is 15 MB per thread; merges use half of it
-CORPUS_KEPT_MIN: Final = 500  # documents; the index keeps the last corpus of this size, because joining takes most of the time
+# the minimum of tantivy is 15 MB per thread; merges use half of it
+WRITER_HEAP_BYTES: Final = 32 * 1024 * 1024
+# documents; the index keeps the last corpus of this size, because joining takes most of the time
+CORPUS_KEPT_MIN: Final = 500
 HALF_STRENGTH_IN_RARE_TERMS: Final = 3.0
 
 _FIELDS: Final = (("text", 1.0), ("name", NAME_BOOST), ("details", DETAILS_BOOST))

@@ -16,7 +16,8 @@ import numpy.typing as npt
 
 PIECE_CHARS_MAX: Final = 16  # the longest piece of the vocabulary
 CHARS_PER_TOKEN_MAX: Final = 12  # ordinary texts have fewer; limits the time for hostile ones
-UNKNOWN_PENALTY: Final = 10.0  # same as the reference: an unknown character is less probable than every piece
+# same as the reference: an unknown character is less probable than every piece
+UNKNOWN_PENALTY: Final = 10.0
 START, END, UNKNOWN = SPECIAL = (0, 1, 2)
 WORD_START: Final = "▁"
 
@@ -58,7 +59,8 @@ class Unigram:
         """The most probable pieces. No piece contains a space, so a space separates words."""
         size = len(text)
         best = [0.0] + [-np.inf] * size  # the score of the best pieces up to each position
-        last: list[tuple[int, int]] = [(0, -1)] * (size + 1)  # start and row of the last one of them
+        # start and row of the last one of them
+        last: list[tuple[int, int]] = [(0, -1)] * (size + 1)
         starts = self._matches(text)
         for start, char in enumerate(text):
             score = best[start]
@@ -74,7 +76,8 @@ class Unigram:
         end = size
         while end:
             end, row = last[end]
-            is_repeated = row == len(self._pieces) + UNKNOWN and rows[-1:] == [row]  # adjacent unknown characters are one token
+            # adjacent unknown characters are one token
+            is_repeated = row == len(self._pieces) + UNKNOWN and rows[-1:] == [row]
             if row >= 0 and not is_repeated:
                 rows.append(row)
         return rows[::-1]

@@ -13,7 +13,8 @@ import numpy.typing as npt
 
 from broker_node.registry.embedding import Vectors
 
-RECENT_MAX: Final = 32_768  # vectors without a copy that are remembered; a frequent one recurs among them
+# vectors without a copy that are remembered; a frequent one recurs among them
+RECENT_MAX: Final = 32_768
 PROPOSED_MAX: Final = 256  # rows of one node; more than GRAPH_DEPTH_MAX
 _STEPS: Final = 256  # of a coordinate, so that the rounding errors of a model do not matter
 

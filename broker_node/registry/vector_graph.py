@@ -21,8 +21,10 @@ log = logging.getLogger("mq9.registry")
 LINKS: Final = 16
 EF_BUILD: Final = 100
 VARIANCE_KEPT: Final = 0.8  # 128 of the 384 dimensions of the default model
-LOSS_GROWTH_MAX: Final = 1.5  # of the share of a vector that the components lose, compared with their sample
-QUERY_LOSS_MAX: Final = 0.75  # the components of the default model lose two thirds of a random vector
+# of the share of a vector that the components lose, compared with their sample
+LOSS_GROWTH_MAX: Final = 1.5
+# the components of the default model lose two thirds of a random vector
+QUERY_LOSS_MAX: Final = 0.75
 _CAPACITY_MIN: Final = 1024
 
 

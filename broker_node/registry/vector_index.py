@@ -28,13 +28,17 @@ log = logging.getLogger("mq9.registry")
 Docs = npt.NDArray[np.int64]
 
 EXACT_VECTORS_MAX: Final = 50_000  # takes 4 ms on one core; below this number a graph saves no time
-REMOVED_FRACTION_MAX: Final = 0.25  # with more removed rows, the index compacts itself, because they make the graph less accurate
-GRAPH_CANDIDATES: Final = 2048  # rows that the graph proposes for a query; with half, recall@10 is below 0.95 in a million cards
+# with more removed rows, the index compacts itself, because they make the graph less accurate
+REMOVED_FRACTION_MAX: Final = 0.25
+# rows that the graph proposes for a query; with half, recall@10 is below 0.95 in a million cards
+GRAPH_CANDIDATES: Final = 2048
 CLAUSE_CANDIDATES: Final = 192  # for each clause, which has less weight
 GRAPH_DEPTH_MAX: Final = 128  # agents; a search for more compares all vectors
-GRAPH_ROWS_PER_STEP: Final = 32  # rows added to the graph in one step, for which a search may wait: about 10 ms
+# rows added to the graph in one step, for which a search may wait: about 10 ms
+GRAPH_ROWS_PER_STEP: Final = 32
 GRAPH_SAMPLE_ROWS: Final = 8192
-COPIED_BLOCKS_MAX: Final = 256  # and a quarter of all. For more, it is faster to compare all rows than to copy theirs
+# and a quarter of all. For more, it is faster to compare all rows than to copy theirs
+COPIED_BLOCKS_MAX: Final = 256
 _REMOVED: Final = -1
 
 
@@ -59,7 +63,8 @@ class VectorIndex:
         self._exact_max = exact_vectors_max
         self._lock = threading.Lock()
         self._rows = VectorRows(dimensions, floats_max=exact_vectors_max)
-        self._starts: Docs = np.zeros(ROWS_MIN, np.int64)  # first row of each block, and of the next one to be added
+        # first row of each block, and of the next one to be added
+        self._starts: Docs = np.zeros(ROWS_MIN, np.int64)
         self._docs: Docs = np.empty(ROWS_MIN, np.int64)  # document of each block, or _REMOVED
         self._block_count = 0
         self._block_of: dict[int, int] = {}

@@ -24,7 +24,8 @@ from mq9.errors import StorageError, error
 log = logging.getLogger("mq9.registry")
 
 SPACES_KEPT: Final = 2
-SPACE_BYTES_MAX: Final = 1024 * 1024  # a row stays small enough for replication; all vectors of the default model fit
+# a row stays small enough for replication; all vectors of the default model fit
+SPACE_BYTES_MAX: Final = 1024 * 1024
 _DIGEST_BYTES: Final = 8  # enough to distinguish the texts of one agent
 
 

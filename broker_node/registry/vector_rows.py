@@ -25,7 +25,8 @@ class VectorRows:
         self._floats_max = floats_max
         self._values: npt.NDArray[Any] = np.empty((ROWS_MIN, dimensions), np.float32)
         self._scales: Vectors | None = None
-        self._center: Vectors = np.zeros(dimensions, np.float32)  # the bytes have the difference from it, which is smaller
+        # the bytes have the difference from it, which is smaller
+        self._center: Vectors = np.zeros(dimensions, np.float32)
 
     def append(self, vectors: Vectors) -> None:
         if self._scales is None and self.count + len(vectors) > self._floats_max:

@@ -99,7 +99,9 @@ class Worker(Generic[Item]):
                     self._handle(group)
                 else:
                     wait_s = self._idle()
-            except Exception:  # after a bug the thread must go on: later items need it, and `failed` informs the callers
+            except Exception:
+                # after a bug the thread must go on: later items need it, and `failed` informs the
+                # callers
                 log.exception("a bug in the thread %s", self._name)
                 if group:
                     self._failed(group)

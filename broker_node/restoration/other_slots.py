@@ -88,7 +88,9 @@ class _NewKeys:
         self._ids: dict[int, int] = {}
         for key, value in source.rows(Table.MAILBOX):
             self.new_id(_definitions.decode(unseal(key, value)).mailbox, key[2:])
-        for slot in range(slots):  # the parts of a file can stay longer than their mailbox, and must be in the slot of their head
+        # the parts of a file can stay longer than their mailbox, and must be in the slot of their
+        # head
+        for slot in range(slots):
             for key, value in source.rows(Table.OBJECT, *mailbox_range(slot << SEQUENCE_BITS)):
                 if key[8] == ObjectRow.HEAD:
                     head = decode_head(unseal(key, value))
@@ -114,7 +116,8 @@ class _NewKeys:
         if table in _UNCHANGED:
             yield key
         elif table in _BY_NAME:
-            name, zero, rest = key[2:].partition(b"\0")  # the other rows of an agent follow its registration
+            # the other rows of an agent follow its registration
+            name, zero, rest = key[2:].partition(b"\0")
             yield mailbox_key(name) + zero + rest
         elif table == Table.EXPIRY:
             yield self._of_expiry(key)

@@ -81,7 +81,8 @@ def write_single(source: FileReader, target: FileWriter, slots: int) -> None:
 def _single_key(table: Table, key: bytes) -> bytes:
     """Empty: the row is not needed."""
     if table == Table.EXPIRY:
-        return b"" if unpack_expiry_key(key)[1] == ExpiryKind.IDS else b"\0\0" + key[2:]  # `_put_ids` writes new ones
+        # `_put_ids` writes new ones
+        return b"" if unpack_expiry_key(key)[1] == ExpiryKind.IDS else b"\0\0" + key[2:]
     return b"\0\0" + key[2:] if table == Table.ARCHIVE and is_of_slot(key) else key
 
 
@@ -94,7 +95,8 @@ def _combine_ids(source: FileReader, target: FileWriter, slots: int) -> None:
     for start, rows in groupby(merge(*shared, key=_start_of_ids), key=_start_of_ids):
         found = [entry for row in rows for entry in ENTRY.iter_unpack(unseal(*row))]
         entries = [entry for entry in found if entry[3]]
-        full_ms = max((until_ms for _, _, until_ms, mailbox in found if not mailbox), default=0)  # see `_FULL` in idempotency.py
+        # see `_FULL` in idempotency.py
+        full_ms = max((until_ms for _, _, until_ms, mailbox in found if not mailbox), default=0)
         if len(entries) > ENTRIES_MAX:
             _put_in_mailboxes(source, target, start, entries)
             entries, full_ms = [], max(until_ms for _, _, until_ms, _ in found)
@@ -147,7 +149,8 @@ def _keep_undelivered(source: FileReader, target: FileWriter) -> None:
     numbers: Counter[tuple[int, int]] = Counter()
     for old_slot, payload in _undelivered(source):
         other = slot_of(_transfers.decode(payload).address)
-        slot = (old_slot + (old_slot % SLOTS == other)) % SLOTS  # only with another number of slots, both can be the same
+        # only with another number of slots, both can be the same
+        slot = (old_slot + (old_slot % SLOTS == other)) % SLOTS
         numbers[slot, other] += 1
         target.put_payload(Table.TRANSFER, transfer_key(slot, Direction.OUT, other, numbers[slot, other]), payload)
     for (slot, other), last in numbers.items():

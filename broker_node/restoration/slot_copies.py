@@ -65,7 +65,8 @@ class SlotCopies:
                 incomplete.update(shard)
             else:
                 self._take(source, Copy(shard, position))
-        if (time := source.payload(Table.META, TIME_KEY)) > self._time:  # it begins with the broker time, which must not go back
+        # it begins with the broker time, which must not go back
+        if (time := source.payload(Table.META, TIME_KEY)) > self._time:
             self._time = time
             self._target.put_payload(Table.META, TIME_KEY, time)
         self._target.flush()

@@ -32,7 +32,8 @@ from mq9.limits import ARCHIVE_CACHE_BYTES, ARCHIVE_CONTENT_BYTES_MAX
 log = logging.getLogger("mq9.archive")
 
 _DIGEST_BYTES: Final = 16
-_ID_BYTES: Final = 100  # memory of one message in the cache in addition to its record: its id, and the end of its record
+# memory of one message in the cache in addition to its record: its id, and the end of its record
+_ID_BYTES: Final = 100
 _CHUNK: Final = 4  # blocks that are read together
 _ID: Final = struct.Struct(">Q")
 
@@ -45,7 +46,8 @@ class Block(msgspec.Struct, array_like=True, frozen=True):
     last_ms: int = 0  # and of the last one
     size: int = 0  # of the compressed content
     digest: bytes = b""  # of the compressed content
-    object: str = ""  # the URL of the content in an S3-compatible store; empty: the content is in the next row
+    # the URL of the content in an S3-compatible store; empty: the content is in the next row
+    object: str = ""
 
     @property
     def first_id(self) -> int:
@@ -176,7 +178,8 @@ class Contents:
         self._downloads = Downloads(objects, self._on_read) if objects is not None else None
         self.bytes_max = bytes_max
         self._bytes = 0
-        self._cache: OrderedDict[bytes, Content] = OrderedDict()  # by digest, least recently used first
+        # by digest, least recently used first
+        self._cache: OrderedDict[bytes, Content] = OrderedDict()
 
     def find(self, block: Block) -> Content | None:
         """The content of a block, if it is in memory. Raises NotLoaded if it is an object that must be downloaded."""
@@ -213,7 +216,8 @@ class Contents:
         if failure is None and block.digest not in self._cache:
             try:
                 self.add(block, data)
-            except Mq9Error as damage:  # no replica has another copy, so this must not look like damage of this disk
+            except Mq9Error as damage:
+                # no replica has another copy, so this must not look like damage of this disk
                 problem = damage.text if data else "it does not exist"
                 log.error("damaged object %s: %s", block.object, problem)  # noqa: TRY400  # not a bug
                 failure = error("UNAVAILABLE", reason="archived messages are damaged; the log of the broker names their object")
@@ -262,7 +266,8 @@ class ArchiveReader:
                 continue
             try:
                 content = self._content(block_key, block)
-            except NotLoaded:  # the caller gets the messages before this block, and its next scan begins here
+            except NotLoaded:
+                # the caller gets the messages before this block, and its next scan begins here
                 before = start[:-8] + _ID.pack(first_id)
                 found = {key: value for key, value in found.items() if key < before}
                 if not found:
@@ -335,7 +340,8 @@ class ArchiveReader:
         mailbox, tier, last_id = unpack_message_key(key)
         content_key = archive_content_key(mailbox, tier, last_id)
         row, value = self._store.get_many([(Table.ARCHIVE, key), (Table.ARCHIVE, content_key)])
-        if value is None and row is not None and decode_block(key, row).object:  # moved after `block` was read
+        # moved after `block` was read
+        if value is None and row is not None and decode_block(key, row).object:
             return self._content(key, decode_block(key, row))
         try:
             return self._contents.add(block, unseal(content_key, value or b""))

@@ -32,7 +32,8 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file
 # Of the manifest; `restore` rejects newer versions. 1: for data without a level, which the release that wrote it can restore.
 VERSION: Final = 2
 STOPPED: Final = "stopped"  # the moment of a process that did not run
-_PROBE: Final = "backup.probe"  # an object that shows whether missing objects can be told from forbidden ones
+# an object that shows whether missing objects can be told from forbidden ones
+_PROBE: Final = "backup.probe"
 
 
 class Manifest(msgspec.Struct):

@@ -81,13 +81,18 @@ class Commit(Protocol):
         """Whether they can store it at least in their disk reserve."""
 
 
-_WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4  # completions per transaction; one change has about four rows
+# completions per transaction; one change has about four rows
+_WAITING_MAX: Final = limits.COMMIT_OPS_MAX // 4
 _IDLE: Final = -1
 _EWMA_WEIGHT: Final = 0.05
-_SAMPLE_S_MAX: Final = 10 * limits.INLINE_COMMIT_S_MAX  # so that one stall of the disk does not outweigh twenty fast syncs
-_SAMPLE_CHANGES: Final = 512  # a larger commit may wait longer: the loop has needed more time than that to stage it
-_INLINE_AGAIN: Final = 0.5  # commits return to the loop only below this part of the limit, so that they do not alternate
-_BUSY: Final = 0.5  # above this share of time in commits, a replicated broker commits on the writer thread
+# so that one stall of the disk does not outweigh twenty fast syncs
+_SAMPLE_S_MAX: Final = 10 * limits.INLINE_COMMIT_S_MAX
+# a larger commit may wait longer: the loop has needed more time than that to stage it
+_SAMPLE_CHANGES: Final = 512
+# commits return to the loop only below this part of the limit, so that they do not alternate
+_INLINE_AGAIN: Final = 0.5
+# above this share of time in commits, a replicated broker commits on the writer thread
+_BUSY: Final = 0.5
 _BUSY_NO_MORE: Final = 0.4
 
 SYNC_BUCKETS_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -104,7 +109,8 @@ class CommitStats:
     changes: int = 0  # rows written or deleted
     bytes: int = 0  # of keys and values
     completions: int = 0  # `then` calls that ended without an error
-    commit_sum_s: float = 0.0  # time in commits; during a commit on the loop's thread, the loop does nothing else
+    # time in commits; during a commit on the loop's thread, the loop does nothing else
+    commit_sum_s: float = 0.0
     busy_ewma: float = 0.0  # share of the time in which a commit runs, 0 to 1
     sync_last_s: float = 0.0  # the part of a commit that waits for the disk
     sync_ewma_s: float = 0.0  # for at most _SAMPLE_CHANGES
@@ -173,13 +179,16 @@ class GroupCommit:
         for its disk."""
         self.batch = Batch()
         self.stats = CommitStats(inline=mode != "thread")
-        self.flush_output: Callable[[], None] = ignore_result  # writes what waits for the sockets; the connections set it
-        self.on_committed: Callable[[Batch], None] = ignore_result  # gets each durable batch, after its completions
+        # writes what waits for the sockets; the connections set it
+        self.flush_output: Callable[[], None] = ignore_result
+        # gets each durable batch, after its completions
+        self.on_committed: Callable[[Batch], None] = ignore_result
         self._before_seal: BeforeSeal = ignore_result
         self._on_failure: OnFailure = ignore_result
         self._is_replicated = is_replicated
         self._commit_s = 0.0  # duration of the last commit
-        self._finished_s = clock.monotonic_s()  # when the loop received the result of the last commit
+        # when the loop received the result of the last commit
+        self._finished_s = clock.monotonic_s()
         self._store = store
         self._clock = clock
         self._call_soon = call_soon
@@ -299,7 +308,8 @@ class GroupCommit:
             self._store.commit(batch)
         except Mq9Error as failure:
             return failure
-        except Exception:  # a bug must end neither the loop nor the thread, and the completions must get an error
+        except Exception:
+            # a bug must end neither the loop nor the thread, and the completions must get an error
             log.exception("a commit failed with an unexpected error")
             return error("INTERNAL")
         finally:
@@ -311,7 +321,8 @@ class GroupCommit:
         """Start the next commit, so that the disk never waits for the completions. Then run them, and count the commit last, so
         that no reply waits for that."""
         self._queued_bytes -= group.batch.bytes_staged
-        sync_s, commit_s = self._store.sync_s, self._commit_s  # before the writer thread changes them
+        # before the writer thread changes them
+        sync_s, commit_s = self._store.sync_s, self._commit_s
         if failure is not None:
             self.stats.failures += 1
             self._fail_staged(failure, group.waiting)
@@ -334,7 +345,8 @@ class GroupCommit:
         if not self._queue and not self._waiting and not self.batch.bytes_staged:
             self._seal_at = _IDLE
         elif self.stats.inline:
-            self._call_soon(self._on_turn)  # between two commits on its thread, the loop reads its sockets
+            # between two commits on its thread, the loop reads its sockets
+            self._call_soon(self._on_turn)
         else:
             self._commit_next()
 

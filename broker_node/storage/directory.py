@@ -39,15 +39,19 @@ log = logging.getLogger("mq9.storage")
 LOCK_FILE: Final = "mq9.lock"
 ACKNOWLEDGED_FILE: Final = "mq9.acknowledged"
 DAMAGED_FOLDER: Final = "damaged"  # has a folder with the damaged files for each repair
-ACCEPTED_FILE: Final = "accepted"  # in such a folder: the operator wants to use the damaged data file
-PARTIAL_FILE: Final = "data.mdb.partial"  # a file or a folder; it exists until `mq9 restore` has finished
+# in such a folder: the operator wants to use the damaged data file
+ACCEPTED_FILE: Final = "accepted"
+# a file or a folder; it exists until `mq9 restore` has finished
+PARTIAL_FILE: Final = "data.mdb.partial"
 CRASH_FILE: Final = "crash.txt"
 CRASH_FILE_OLD: Final = "crash.old.txt"
-_LINE_BYTES: Final = 256  # the line is padded to this length, so that nothing remains of a longer line
+# the line is padded to this length, so that nothing remains of a longer line
+_LINE_BYTES: Final = 256
 _LINE: Final = re.compile(rb"mq9 1 pid=(\d+) host=(\S*) phase=(\w+) (.*)")
 _PROGRESS: Final = re.compile(rb"(txn=(\d+) commit=(\d+) checkpoint=(\d+) journal=(\d+) data=(\w+)) crc=([0-9a-f]{8})")
 _OLD_PROGRESS: Final = re.compile(rb"txn=(\d+)")  # of releases up to feature level 3
-_COUNTER: Final = struct.Struct("<QQ")  # the number of a commit, and the same XOR the number of its journal
+# the number of a commit, and the same XOR the number of its journal
+_COUNTER: Final = struct.Struct("<QQ")
 
 
 class Progress(NamedTuple):

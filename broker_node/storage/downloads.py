@@ -55,7 +55,8 @@ class Downloads:
             self._places.add(account)
             self._downloads[block.digest] = download
             if not download.is_started:
-                self._queue.add(account, download)  # also if others wait for it: it may be their last one
+                # also if others wait for it: it may be their last one
+                self._queue.add(account, download)
         download.waiting.setdefault(account, []).append(done)
         self._start()
 

@@ -11,7 +11,7 @@ from mq9.errors import StorageError
 _BY_MAILBOX = frozenset({
     Table.STATE, Table.MESSAGE, Table.KEY, Table.DEDUP, Table.DELAYED, Table.GROUP, Table.ACKED, Table.TRASH, Table.ARCHIVE,
     Table.SUBJECT, Table.CONSUMER, Table.OBJECT, Table.STEP,
-})  # fmt: skip
+})
 
 
 class Finding(msgspec.Struct, tag="finding", omit_defaults=True):

@@ -43,7 +43,9 @@ class Format(msgspec.Struct, frozen=True, omit_defaults=True):
 
     version: int
     slots: int
-    tables: int = 15  # the directory has the first `tables` members of Table; release 0.1 has 15 and does not write this field
+    # the directory has the first `tables` members of Table; release 0.1 has 15 and does not write
+    # this field
+    tables: int = 15
     level: int = 0  # 0: a release before 0.6
 
     def __str__(self) -> str:

@@ -25,7 +25,8 @@ from mq9.errors import StorageError, error
 from mq9.lmdb_format.lmdb_file import DATA_FILE, check_file, newest_meta, read_meta_pages
 from mq9.lmdb_format.pages import BadPage, PageReader
 
-_MAP_GROWTH: Final = 1 << 36  # the data file may grow by this much before the copy begins; the map uses address space only
+# the data file may grow by this much before the copy begins; the map uses address space only
+_MAP_GROWTH: Final = 1 << 36
 _WRITE_BYTES: Final = 16 * 1024 * 1024  # of one transaction that copies rows
 
 
@@ -34,11 +35,13 @@ class HeldData:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.is_backup = is_backup(directory)  # then no server writes, and even the lock file of LMDB must not be created
+        # then no server writes, and even the lock file of LMDB must not be created
+        self.is_backup = is_backup(directory)
         self._commits: list[tuple[int, Batch]] = []  # those of the journal
         self._txn: lmdb.Transaction[bytes] | None = None
         if unfinished_checkpoint(directory) is not None and not self.is_backup:
-            with suppress(StorageError):  # a server uses the directory, or it is damaged, which the check of the copy finds
+            # a server uses the directory, or it is damaged, which the check of the copy finds
+            with suppress(StorageError):
                 recover(directory)
         with self._errors():
             self._open()
@@ -72,10 +75,12 @@ class HeldData:
         with self._errors():
             if self._txn is not None:
                 self._txn.abort()
-            if (self.directory / DATA_FILE).stat().st_ino != self._file.st_ino:  # a meta node that starts replaces its file
+            # a meta node that starts replaces its file
+            if (self.directory / DATA_FILE).stat().st_ino != self._file.st_ino:
                 self.env.close()
                 self._open()
-            self._commits = read_commits(self.directory) if with_journal else []  # first: LMDB then has all earlier ones
+            # first: LMDB then has all earlier ones
+            self._commits = read_commits(self.directory) if with_journal else []
             self._txn = self.env.begin()
 
     def has_meta_row(self, key: bytes) -> bool:
@@ -138,7 +143,8 @@ def _check_meta_node_file(path: Path) -> None:
         with closing(PageReader(path, meta)) as reader:
             for tree in reader.tables(bad.append).values():
                 deque(reader.rows(tree, bad.append), maxlen=0)
-        if bad and newest_meta(read_meta_pages(file.fileno())) == meta:  # otherwise a running node has used the pages again
+        # otherwise a running node has used the pages again
+        if bad and newest_meta(read_meta_pages(file.fileno())) == meta:
             raise error("DATA_DAMAGED", reason=f"{path} is cut short: page {bad[0].page} is in use")
 
 

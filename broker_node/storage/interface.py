@@ -36,32 +36,62 @@ class Table(IntEnum):
     EXPIRY = 6  # slot u16, time_ms u64, kind u8, key of the expiring row -> empty
     DELAYED = 7  # mailbox u64, due_ms u64, sequence u64 -> message
     GROUP = 8  # mailbox u64, group name -> group id, floors
-    ACKED = 9  # mailbox u64, group u32, tier u8, low u64 -> high u64: messages above the floor that are acknowledged
+    # mailbox u64, group u32, tier u8, low u64 -> high u64: messages above the floor that are
+    # acknowledged
+    ACKED = 9
     TRASH = 10  # mailbox u64 -> empty: a removed mailbox whose rows are not deleted yet
     AGENT = 11  # slot u16, agent name -> agent record
     AGENT_VECTOR = 12  # slot u16, agent name -> embedding vectors of the agent record
-    SLOT = 13  # slot u16 -> last offset and epochs of the slot on this broker (members of a cluster only)
+    # slot u16 -> last offset and epochs of the slot on this broker (members of a cluster only)
+    SLOT = 13
     SLOT_LOG = 14  # slot u16, offset u64 -> keys that this entry of the slot changed
-    ACCOUNT = 15  # slot u16, digest of a user or network -> mailboxes and bytes that it has in the slot
-    DELIVERY = 16  # mailbox u64, group u32, msg_id u64 -> lease, number of deliveries and failed attempts
-    TASK = 17  # mailbox u64, task id, 0 byte, kind u8, generation u64 -> head, result, snapshot or event of a task
-    TASK_ORDER = 18  # mailbox u64, inverse time of the last change u64, task id -> state of the task
-    TRANSFER = 19  # slot u16, direction u8, other slot u16, number u64 -> message for another slot, or the last number
+    # slot u16, digest of a user or network -> mailboxes and bytes that it has in the slot
+    ACCOUNT = 15
+    # mailbox u64, group u32, msg_id u64 -> lease, number of deliveries and failed attempts
+    DELIVERY = 16
+    # mailbox u64, task id, 0 byte, kind u8, generation u64 -> head, result, snapshot or event of a
+    # task
+    TASK = 17
+    # mailbox u64, inverse time of the last change u64, task id -> state of the task
+    TASK_ORDER = 18
+    # slot u16, direction u8, other slot u16, number u64 -> message for another slot, or the last
+    # number
+    TRANSFER = 19
     AUDIT = 20  # slot u16, offset u64 -> events of one commit; the offset is that of the last event
     ARCHIVE = 21  # mailbox u64, tier u8, last msg_id u64 -> block of archived messages
-    KAFKA_OFFSET = 22  # slot u16, digest of the group, partition u32, topic -> offset of a group of Kafka clients
-    IDS = 23  # slot u16 and 0, or mailbox u64; start of idempotency ids -> last character, msg_id and mailbox of each
-    PEER = 24  # slot u16, kind u8, digests -> queue or message for another cluster, or how far a stream has arrived
-    SCHEDULE = 25  # mailbox u64, kind u8, name -> schedule or its message; slot u16 and 0, clock u8, time_ms u64, ... -> empty
-    FAIR_KEY = 26  # mailbox u64, tier u8, msg_id u64 and digest of its fair key, in both orders -> empty
-    TASK_GROUP = 27  # mailbox u64, group id, kind u8, number -> head of a task group, one of its tasks, or the end of one
+    # slot u16, digest of the group, partition u32, topic -> offset of a group of Kafka clients
+    KAFKA_OFFSET = 22
+    # slot u16 and 0, or mailbox u64; start of idempotency ids -> last character, msg_id and mailbox
+    # of each
+    IDS = 23
+    # slot u16, kind u8, digests -> queue or message for another cluster, or how far a stream has
+    # arrived
+    PEER = 24
+    # mailbox u64, kind u8, name -> schedule or its message; slot u16 and 0, clock u8, time_ms u64,
+    # ... -> empty
+    SCHEDULE = 25
+    # mailbox u64, tier u8, msg_id u64 and digest of its fair key, in both orders -> empty
+    FAIR_KEY = 26
+    # mailbox u64, group id, kind u8, number -> head of a task group, one of its tasks, or the end
+    # of one
+    TASK_GROUP = 27
     DELAY_ID = 28  # mailbox u64, id of a delayed message -> its DELAYED key
     WEBHOOK = 29  # mailbox u64 -> webhook of the mailbox
-    SUBJECT = 30  # mailbox u64, kind u8, subject, 0 byte, msg_id u64 -> stream index (docs/design/jetstream.md#streams)
-    CONSUMER = 31  # mailbox u64, kind u8, name, 0 byte, msg_id u64 -> a consumer of a stream, or one of its deliveries
-    OBJECT = 32  # mailbox u64 or slot u16 and 0, kind u8, ... -> files of messages and results: see object_rows.py
-    MQTT_SESSION = 33  # slot u16, kind u8, digest of user and client id, ... -> see protocols/mqtt/sessions/session_rows.py
-    STEP = 34  # mailbox u64, kind u8, list u64, number u64 -> a step or a signal of a task, or its place in a queue
+    # mailbox u64, kind u8, subject, 0 byte, msg_id u64 -> stream index
+    # (docs/design/jetstream.md#streams)
+    SUBJECT = 30
+    # mailbox u64, kind u8, name, 0 byte, msg_id u64 -> a consumer of a stream, or one of its
+    # deliveries
+    CONSUMER = 31
+    # mailbox u64 or slot u16 and 0, kind u8, ... -> files of messages and results: see
+    # object_rows.py
+    OBJECT = 32
+    # slot u16, kind u8, digest of user and client id, ... -> see
+    # protocols/mqtt/sessions/session_rows.py
+    MQTT_SESSION = 33
+    # mailbox u64, kind u8, list u64, number u64 -> a step or a signal of a task, or its place in a
+    # queue
+    STEP = 34
 
 
 TABLE_COUNT = len(Table)
@@ -141,7 +171,8 @@ class Store(Protocol):
     """
 
     sync_s: float  # how long the last commit waited for the disk, in seconds
-    may_lack_commits: bool  # this is the first start after a loss: the store has an older state than it had acknowledged
+    # this is the first start after a loss: the store has an older state than it had acknowledged
+    may_lack_commits: bool
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """The value of `key`, or None."""

@@ -51,7 +51,8 @@ _START: Final = 4096  # of the ring
 _DISK_SHARE: Final = 64  # the ring has at most this part of a small disk
 _RING_BYTES_FIRST: Final = 1024 * 1024  # enough for a broker with little load
 _RING_BYTES_MIN: Final = 64 * 1024
-_TRANSACTION_BYTES: Final = 64 * 1024  # the pages that LMDB copies for a transaction with one message
+# the pages that LMDB copies for a transaction with one message
+_TRANSACTION_BYTES: Final = 64 * 1024
 _COPIES_FADING: Final = 0.98  # with each transaction: see `on_applied`
 _ZERO_BYTES: Final = 128 * 1024  # of the ring that one commit writes in advance
 _COMMIT_BYTES: Final = 1024  # limits how many commits a recovery repeats
@@ -128,7 +129,8 @@ class JournalFile:
         sectors = [self._data[start : start + _HEADER_BYTES] for start in (0, _HEADER_BYTES, _COPY)]
         headers = [_checkpoints.decode(content) if (content := _read_frame(sector, 0)) else None for sector in sectors]
         self.checkpoint = max(filter(None, headers), key=lambda checkpoint: checkpoint.number, default=None)
-        self._has_copy = self.checkpoint is not None and headers[2] == self.checkpoint  # older releases write none
+        # older releases write none
+        self._has_copy = self.checkpoint is not None and headers[2] == self.checkpoint
         self.is_certain = self._has_copy or all(headers[index] or not any(sectors[index]) for index in (0, 1))
 
     def records_after(self, checkpoint: Checkpoint) -> tuple[list[Record], bool]:
@@ -160,7 +162,8 @@ class JournalFile:
         while journal and 0 <= (at := data.find(tag, at + 1)) <= len(data) - _TAG.size:
             number = _COMMIT_TAG - _TAG.unpack_from(data, at)[0]
             if number > after:
-                start = at - _FRAME.size - (1 if data[at - 1] & 0x80 else 3)  # msgpack begins a small or a large map
+                # msgpack begins a small or a large map
+                start = at - _FRAME.size - (1 if data[at - 1] & 0x80 else 3)
                 content = _read_frame(data, start, _SEED.pack(journal, number))
                 yield Record(number, content or data[start + _FRAME.size : _frame_end(data, start)], content is not None)
 
@@ -234,7 +237,8 @@ class Journal:
         self._applied = commit, 0  # the last commit in LMDB, and the position after it
         self._applying = self._applied  # the same after the running transaction
         self._is_after_transaction = False  # none runs, and one has ended since the last commit
-        self._written_bytes = 0  # pages that LMDB has written since the last checkpoint began, estimated
+        # pages that LMDB has written since the last checkpoint began, estimated
+        self._written_bytes = 0
         self._copied_bytes = 0
         self._failure: OSError | None = None  # of the thread
         self._running: _Running | None = None

@@ -26,9 +26,11 @@ from mq9.limits import SLOTS
 
 TIERS: Final = 4  # critical, urgent, normal, low
 SEQUENCE_BITS: Final = 48
-OF_SHARD: Final = 4  # a bit after the scope in an IDS key: the row has ids of all slots of the shard that begins there
+# a bit after the scope in an IDS key: the row has ids of all slots of the shard that begins there
+OF_SHARD: Final = 4
 FORMAT_KEY: Final = b"format"  # META: see format.py
-SEQUENCE_KEY: Final = b"mailbox_sequence"  # META: u64 last mailbox sequence, u64 number of mailboxes; see sequence_key
+# META: u64 last mailbox sequence, u64 number of mailboxes; see sequence_key
+SEQUENCE_KEY: Final = b"mailbox_sequence"
 
 _ID_ADDRESS: Final = re.compile(rb"\$mailboxes\.([0-9]{1,19})").fullmatch
 _U16: Final = struct.Struct(">H")
@@ -59,7 +61,8 @@ transfer_key = _TRANSFER.pack  # (slot, direction, other slot, number)
 step_key = struct.Struct(">QBQQ").pack  # (mailbox, kind, list, number)
 audit_key = _AUDIT.pack  # (slot, offset)
 archive_key = _MESSAGE.pack  # (mailbox, tier, last msg_id)
-archive_mailbox_key = _U64.pack  # ARCHIVE key of the empty row that each mailbox with an archive has
+# ARCHIVE key of the empty row that each mailbox with an archive has
+archive_mailbox_key = _U64.pack
 
 # Where the id of a mailbox begins in the keys of a table. Other tables have no id in their keys.
 ID_POSITIONS: Final = {
@@ -72,7 +75,7 @@ ID_POSITIONS: Final = {
         0,
     ),
     Table.EXPIRY: _EXPIRY.size,
-}  # fmt: skip
+}
 
 
 class ExpiryKind(IntEnum):
@@ -148,7 +151,8 @@ class Direction(IntEnum):
     """The direction in a TRANSFER key. The numbers are on disk: append, never renumber."""
 
     OUT = 0  # a message on its way to the other slot
-    LAST_OUT = 1  # the number of the latest message that was sent to the other slot; the number in the key is 0
+    # the number of the latest message that was sent to the other slot; the number in the key is 0
+    LAST_OUT = 1
     LAST_IN = 2  # the same for messages from the other slot
 
 

@@ -67,17 +67,21 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE, DISK_FULL_ERRNOS, Ballast, chec
 
 log = logging.getLogger("mq9.storage")
 
-_TRANSACTION_OVERHEAD_BYTES: Final = 1024 * 1024  # for the pages that LMDB writes besides rows: roots, free list
+# for the pages that LMDB writes besides rows: roots, free list
+_TRANSACTION_OVERHEAD_BYTES: Final = 1024 * 1024
 _UNCHECKED_BYTES: Final = 8 * 1024  # small commits share the checks whether a transaction is due
-_EMPTY_COMMITS_MAX: Final = 8  # the tick of a broker makes them; so under little load, the sizes are at most two seconds old
+# the tick of a broker makes them; so under little load, the sizes are at most two seconds old
+_EMPTY_COMMITS_MAX: Final = 8
 
 
 class LmdbStore:
     """A `Store` on disk. `sync_s` is how long the last commit waited for the journal."""
 
     recent_bytes_max: ClassVar[int] = limits.RECENT_BYTES_MAX
-    spread_rows_min: ClassVar[int] = 512  # fewer rows take about a millisecond, and are not worth a thread
-    spread_s_min: ClassVar[float] = 0.006  # nor is a shorter transaction, such as one for a single mailbox
+    # fewer rows take about a millisecond, and are not worth a thread
+    spread_rows_min: ClassVar[int] = 512
+    # nor is a shorter transaction, such as one for a single mailbox
+    spread_s_min: ClassVar[float] = 0.006
     journal_type: ClassVar[type[Journal]] = Journal
 
     def __init__(
@@ -99,14 +103,16 @@ class LmdbStore:
         """
         self.directory = Path(directory).absolute()
         self.sync_s = 0.0
-        self.damage: Mq9Error | None = None  # why LMDB cannot continue; the next start verifies the data file
+        # why LMDB cannot continue; the next start verifies the data file
+        self.damage: Mq9Error | None = None
         self._sync = sync
         self._reserve_bytes = reserve_bytes
         self._map_bytes = map_bytes
         self._journal: Journal | None = None
         self._counter: CommitCounter | None = None
         self._map_lock = threading.Lock()  # no read may run while the map is replaced
-        self._reader: lmdb.Transaction[bytes] | None = None  # of the newest state of LMDB; it needs `_map_lock`
+        # of the newest state of LMDB; it needs `_map_lock`
+        self._reader: lmdb.Transaction[bytes] | None = None
         self._failure: Mq9Error | None = None
         self._closed = False
         self._counted_pages = -1, 0  # the id of a transaction, and the pages with rows after it
@@ -114,9 +120,11 @@ class LmdbStore:
         self._recent_limit = 0  # so many bytes of changes may wait for LMDB; `_has_room` sets it
         self._is_writable = True  # the result of the last `stat`
         self._last_stat = StoreStat(0, 0, 0, 0, writable=False)
-        self._room_needed = 0  # after STORAGE_FULL: not writable until more bytes than this are free
+        # after STORAGE_FULL: not writable until more bytes than this are free
+        self._room_needed = 0
         reserve = max(ballast_bytes, _TRANSACTION_OVERHEAD_BYTES)
-        self._reuse_bytes = 4 * reserve  # with so much free space inside the file, the disk may be full
+        # with so much free space inside the file, the disk may be full
+        self._reuse_bytes = 4 * reserve
         self._small_bytes = reserve // 256  # batches up to this size are accepted on a full disk
         self._recent = RecentChanges()  # the changes of commits that are not in LMDB yet
         self._unchecked_bytes = 0  # of further commits that need no `_prepare_commit`
@@ -187,7 +195,8 @@ class LmdbStore:
             raise open_failure(failure, path) from failure
         except Mq9Error:
             self._close_files(is_complete=False)
-            self._lock.mark(b"closed", self._lock.previous.progress)  # `opening` would make the next start verify everything
+            # `opening` would make the next start verify everything
+            self._lock.mark(b"closed", self._lock.previous.progress)
             raise
 
     def _check_commit_row(self, row: bytes | None) -> int:
@@ -416,7 +425,8 @@ class LmdbStore:
         except (OSError, lmdb.Error) as failure:
             raise self._classify_failure(failure, self._needed_bytes()) from failure
         else:
-            with self._map_lock:  # a read that has begun before the transaction of LMDB ended needs the changes
+            # a read that has begun before the transaction of LMDB ended needs the changes
+            with self._map_lock:
                 self._recent = RecentChanges() if spread is None else spread.later
             self._room_bytes = self._unchecked_bytes = 0
             if self._journal is not None:
@@ -433,7 +443,8 @@ class LmdbStore:
                 self._journal.undo()
             raise
         if self._ballast.starved:
-            self._checkpoint()  # LMDB can use its free pages only after a checkpoint, and there are no others
+            # LMDB can use its free pages only after a checkpoint, and there are no others
+            self._checkpoint()
 
     def _write(self, commit: int, batches: Iterable[Batch], on_step: Callable[[float], None] = no_pause) -> int:
         """Write the batches, which end with this commit, in one transaction of LMDB. Returns its number."""
@@ -465,7 +476,8 @@ class LmdbStore:
         except lmdb.Error as failure:
             raise self._classify_failure(failure, _TRANSACTION_OVERHEAD_BYTES) from failure
         if self._journal is not None:
-            self._checkpoint()  # instead of a record in the journal: a crash before its end undoes the transaction
+            # instead of a record in the journal: a crash before its end undoes the transaction
+            self._checkpoint()
             self._lock.advance(self._progress())
 
     def _checkpoint(self) -> None:
@@ -570,7 +582,8 @@ class LmdbStore:
         """Bytes of the pages with rows; 0 when LMDB allows no more reads, for example after a failed write of
         its meta page."""
         try:
-            self._env.reader_check()  # the transaction of a backup that was killed would keep all free pages in use
+            # the transaction of a backup that was killed would keep all free pages in use
+            self._env.reader_check()
             with self._map_lock, self._env.begin() as txn:
                 counted_id, pages = self._counted_pages
                 if counted_id != txn.id():
@@ -606,7 +619,8 @@ class LmdbStore:
         if self._journal is not None:
             try:
                 self._journal.close(is_complete=is_complete)
-            except (OSError, StorageError) as failure:  # StorageError: the disk has damaged a meta page
+            except (OSError, StorageError) as failure:
+                # StorageError: the disk has damaged a meta page
                 is_complete = False
                 log.warning(
                     "%s: the next start repeats the last commits, because this one cannot end: %s", self.directory, failure

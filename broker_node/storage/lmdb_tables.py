@@ -114,7 +114,8 @@ def _apply(txn: lmdb.Transaction[bytes], table: lmdb._Database, changes: dict[by
     """Apply the changes of one table in steps, and yield the number of rows of each."""
     cursor = txn.cursor(table)
     if all(changes.values()):  # takes a third of the time of a search for None
-        keys = sorted(changes)  # and no list of rows: it would take longer to sort, and cause garbage collections
+        # and no list of rows: it would take longer to sort, and cause garbage collections
+        keys = sorted(changes)
     else:
         yield from _delete(cursor, changes)
         keys = sorted([key for key, row in changes.items() if row is not None])
@@ -141,7 +142,8 @@ def _delete(cursor: lmdb.Cursor[bytes], changes: dict[bytes, bytes | None]) -> I
         try:
             for _ in filter(cursor.set_key, step):
                 cursor.delete()
-        except SystemError as failure:  # py-lmdb does not check its move to the next row, which can be on a damaged page
+        except SystemError as failure:
+            # py-lmdb does not check its move to the next row, which can be on a damaged page
             raise lmdb.CorruptedError(str(failure.__cause__ or failure)) from failure
         yield len(step)
 
@@ -171,7 +173,8 @@ def read_commit_row(row: bytes | None) -> tuple[int, int]:
         return 0, 0
     numbers = records.unseal(COMMIT_KEY, row)
     txn = layout.unpack_u64(numbers[:8])
-    return txn, layout.unpack_u64(numbers[8:]) if numbers[8:] else txn  # until format 2, each commit was one transaction
+    # until format 2, each commit was one transaction
+    return txn, layout.unpack_u64(numbers[8:]) if numbers[8:] else txn
 
 
 def open_failure(failure: Exception, path: Path) -> Mq9Error:

@@ -35,10 +35,13 @@ class Examination:
 
     directory: Path
     last_commit: int  # in this state
-    checkpoint: Checkpoint | None = None  # to which the data file must return; None: it stays as it is
+    # to which the data file must return; None: it stays as it is
+    checkpoint: Checkpoint | None = None
     records: list[Record] = field(default_factory=list)  # the commits to add to it
-    findings: list[Finding] = field(default_factory=list)  # empty if nothing is lost; otherwise the reason, then the mailboxes
-    last_ids: dict[int, int] = field(default_factory=dict)  # by mailbox: the highest message id in the lost commits
+    # empty if nothing is lost; otherwise the reason, then the mailboxes
+    findings: list[Finding] = field(default_factory=list)
+    # by mailbox: the highest message id in the lost commits
+    last_ids: dict[int, int] = field(default_factory=dict)
 
     def check(self) -> None:
         """Raise DATA_DAMAGED if commits are lost."""
@@ -120,7 +123,8 @@ def _usable_checkpoint(journal: JournalFile, progress: Progress, path: Path) -> 
         if _read_position(path, checkpoint.meta_pages)[1] == checkpoint.last_commit:
             return checkpoint, ""
     except Mq9Error as failure:
-        if failure.code != "DATA_DAMAGED":  # only the release that has written the journal may repeat its commits
+        # only the release that has written the journal may repeat its commits
+        if failure.code != "DATA_DAMAGED":
             raise
     return None, (
         f"{path} does not contain transaction {checkpoint.txn} of the journal "
@@ -148,7 +152,8 @@ def _describe(found: Examination, problem: str, last: int, later: list[Record]) 
     first_ids: dict[int, int] = {}
     addresses: dict[int, bytes] = {}
     for record in later:
-        with suppress(Mq9Error, msgspec.DecodeError, struct.error):  # the rest of this record cannot be read
+        # the rest of this record cannot be read
+        with suppress(Mq9Error, msgspec.DecodeError, struct.error):
             tables = decode_commit(record.content).tables
             for key, value in tables[Table.STATE].items():
                 if value is not None:

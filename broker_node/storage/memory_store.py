@@ -18,7 +18,8 @@ from broker_node.storage.layout import FORMAT_KEY, ID_POSITIONS, sequence_key, s
 from mq9.errors import error
 from mq9.shares import Shares
 
-_ROW_BYTES: Final = 200  # memory of a row in addition to its key and its value: the objects, and their places in the table
+# memory of a row in addition to its key and its value: the objects, and their places in the table
+_ROW_BYTES: Final = 200
 _ID_BYTES: Final = 8  # of a mailbox
 
 # Stands for every table that a store has not written to.
@@ -56,7 +57,8 @@ class MemoryStore:
         # By slot, as keys contain it: for the rows of the broker, and of mailboxes without an account.
         self._nobody: dict[bytes, _Charge] = defaultdict(lambda: _Charge(b"", ""))
         self._charges: dict[bytes, _Charge] = {}  # by mailbox id, and by MAILBOX key
-        self._new_charges: dict[bytes, _Charge] = {}  # by the key of a MAILBOX row that is not committed yet
+        # by the key of a MAILBOX row that is not committed yet
+        self._new_charges: dict[bytes, _Charge] = {}
         self._lock = self._budget.lock
         self._tables: list[SortedDict[bytes, bytes]] = [_EMPTY] * len(Table)
         self._tables[Table.META] = SortedDict({FORMAT_KEY: FORMAT_ROW})

@@ -39,7 +39,8 @@ class PauseRequest:
     def __init__(self, directory: Path) -> None:
         """Ask for the pause. Raises OSError."""
         self._path = directory / PAUSE_FILE
-        self._path.unlink(missing_ok=True)  # each request has its own file, so it cannot read the reply to an earlier one
+        # each request has its own file, so it cannot read the reply to an earlier one
+        self._path.unlink(missing_ok=True)
         self._file = self._path.open("xb+", buffering=0)
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX)
@@ -93,7 +94,8 @@ class Pauses:
 
     def _on_paused(self) -> None:
         self._store.flush()
-        if self._store.stat().writable:  # otherwise, LMDB may have had no room, and the backup must read the journal
+        # otherwise, LMDB may have had no room, and the backup must read the journal
+        if self._store.stat().writable:
             self._reply(_PAUSED)
 
     def _poll(self) -> None:

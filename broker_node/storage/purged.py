@@ -10,7 +10,8 @@ from broker_node.storage.layout import message_key, purged_key
 from broker_node.storage.records import unseal
 from mq9.protocol.priority import NORMAL
 
-PURGED: Final = struct.Struct(">QQ")  # the last purged sequence, and how many MESSAGE rows there are up to it
+# the last purged sequence, and how many MESSAGE rows there are up to it
+PURGED: Final = struct.Struct(">QQ")
 
 
 def read_purged(store: Store, mailbox: int) -> tuple[int, int]:

@@ -9,7 +9,8 @@ from typing import Final
 
 from broker_node.storage.interface import Batch, Changes, Row, Table
 
-_SORT_SHARE: Final = 32  # if more than one of so many keys is new, sorting all of them is faster than inserting each one
+# if more than one of so many keys is new, sorting all of them is faster than inserting each one
+_SORT_SHARE: Final = 32
 
 
 class RecentChanges(Batch):
@@ -19,7 +20,8 @@ class RecentChanges(Batch):
 
     def __init__(self) -> None:
         super().__init__()
-        self._keys: dict[Table, list[bytes]] = {}  # in order; sorting them for each read would take long
+        # in order; sorting them for each read would take long
+        self._keys: dict[Table, list[bytes]] = {}
 
     def merge(self, table: Table, stored: Iterator[Row], start: bytes, stop: bytes) -> Iterator[Row]:
         """The rows from LMDB with the changes to keys in start <= key < stop. `stored` is in key order, and so is the result."""
@@ -40,7 +42,8 @@ class RecentChanges(Batch):
         """All changed keys of the table in order, and the places of those in start <= key < stop."""
         changes = self.tables.get(table, {})
         keys = self._keys.setdefault(table, [])
-        if count := len(changes) - len(keys):  # no key is ever removed, so the new ones are the last of the dictionary
+        # no key is ever removed, so the new ones are the last of the dictionary
+        if count := len(changes) - len(keys):
             new = islice(reversed(changes), count)
             if count * _SORT_SHARE > len(keys):
                 keys.extend(new)

@@ -24,7 +24,8 @@ from mq9.protocol.message import StoredMessage
 VERSION: Final = 1
 _SEAL_BYTES: Final = SEAL.size
 _MESSAGE_BYTES: Final = MESSAGE.size
-LONG_HEADER: Final = 0xFFFF  # in place of the size of a header with so many bytes or more. Its size follows the head
+# in place of the size of a header with so many bytes or more. Its size follows the head
+LONG_HEADER: Final = 0xFFFF
 _LONG_SIZE: Final = struct.Struct("<I")
 
 

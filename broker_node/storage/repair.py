@@ -41,7 +41,8 @@ from mq9.errors import StorageError, error
 from mq9.limits import DISK_RESERVE_BYTES, LOST_IDS_MAX, MAP_BYTES_INITIAL
 from mq9.lmdb_format.lmdb_file import DATA_FILE, write_meta_pages
 
-USABLE: Final = ("record", "count", "page", "structure")  # kinds of findings with which the rest of a data file can be read
+# kinds of findings with which the rest of a data file can be read
+USABLE: Final = ("record", "count", "page", "structure")
 
 # Gets the payloads of all MAILBOX rows, and returns the mailboxes that give out message ids themselves.
 IdOwners = Callable[[Iterable[bytes]], Iterable[int]]
@@ -165,7 +166,8 @@ def _skip_ids(directory: Path, id_owners: IdOwners, last_ids: Mapping[int, int])
                 try:
                     state = records.unpack_state(key, txn.get(key, db=tables[Table.STATE]) or b"")
                 except StorageError:
-                    continue  # the mailbox is in memory, or it gives out no ids because its row is damaged
+                    # the mailbox is in memory, or it gives out no ids because its row is damaged
+                    continue
                 last_id = max(state.last_id, last_ids.get(mailbox, 0)) + LOST_IDS_MAX
                 batch.put(Table.STATE, key, records.pack_state(key, state._replace(last_id=last_id)))
             write_rows(txn, tables, batch, read_commit_row(txn.get(COMMIT_KEY, db=tables[Table.META]))[1])

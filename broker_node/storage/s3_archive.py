@@ -31,7 +31,8 @@ _CONTENT_S: Final = 60  # for the whole content of an object
 _ATTEMPTS: Final = 2  # a client waits for a download, and can retry itself
 _READER_CONNECT_S: Final = 3
 _WRITER_CONNECT_S: Final = 20  # also the limit for sending the content
-_VISIBLE_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0)  # pauses before a new object is read; some stores show it later
+# pauses before a new object is read; some stores show it later
+_VISIBLE_AFTER_S: Final = (0.0, 0.2, 1.0, 3.0)
 _RENEW_S: Final = 60.0  # a failed client is replaced at most this often
 _REFUSALS_S: Final = 3600.0  # the log reports refused deletions at most this often
 _READ_BYTES: Final = 1 << 16
@@ -187,7 +188,8 @@ class S3Objects:
         if problem and not self._is_reported and now_s >= self._next_report_s:
             log.warning("the archive %s cannot be used, will retry: %s", self.url, problem)
             self._is_reported = True
-            self._next_report_s = now_s + ARCHIVE_RETRY_S_MAX  # if only some requests fail, the log does not fill up
+            # if only some requests fail, the log does not fill up
+            self._next_report_s = now_s + ARCHIVE_RETRY_S_MAX
         elif self._is_reported and not problem:
             log.info("the archive %s works again", self.url)
             self._is_reported = False
@@ -227,7 +229,8 @@ def _write(url: str, data: bytes, client: Any) -> bytes:
                 return b""
             problem = OSError(f"{url} has other content than the broker has sent")
         except client.exceptions.ClientError as failure:
-            if _status(failure) not in {403, 404}:  # without the permission to list, a missing object is forbidden
+            # without the permission to list, a missing object is forbidden
+            if _status(failure) not in {403, 404}:
                 raise
             problem = failure
     assert problem is not None
@@ -257,7 +260,8 @@ def _download(url: str, size_max: int, client: Any) -> bytes:
     end_s = time.monotonic() + _CONTENT_S
     chunks: list[bytes] = []
     with client.get_object(Bucket=bucket, Key=key)["Body"] as body:
-        read = getattr(body, "read1", body.read)  # returns what has arrived; old versions of urllib3 do not have it
+        # returns what has arrived; old versions of urllib3 do not have it
+        read = getattr(body, "read1", body.read)
         while size_max > 0 and (chunk := read(min(size_max, _READ_BYTES))):
             if time.monotonic() > end_s:
                 raise TimeoutError(f"{url} arrives too slowly")

@@ -15,10 +15,12 @@ from typing import ClassVar, Final
 from broker_node.storage.interface import Batch
 from broker_node.storage.recent import RecentChanges
 
-_PACE: Final = 1.6  # rows go to LMDB so much faster than new ones arrive; the rest of the time is for the pages
+# rows go to LMDB so much faster than new ones arrive; the rest of the time is for the pages
+_PACE: Final = 1.6
 _IDLE_S: Final = 0.05  # without a commit for so long, the thread continues alone
 
-Write = Callable[[list[Batch], Callable[[float], None]], int]  # calls the function with the rows of each step, and last with inf
+# calls the function with the rows of each step, and last with inf
+Write = Callable[[list[Batch], Callable[[float], None]], int]
 
 
 class SpreadWrite:

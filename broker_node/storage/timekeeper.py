@@ -23,11 +23,13 @@ log = logging.getLogger("mq9.clock")
 
 TIME_KEY: Final = b"time"  # META: a SavedTime. Older releases ignore the row.
 _ROW: Final = struct.Struct(">QqQ16s")
-SAVE_S: Final = 60.0  # after a restart of the machine, broker time is at most this much earlier than it was
+# after a restart of the machine, broker time is at most this much earlier than it was
+SAVE_S: Final = 60.0
 WARN_S: Final = 3600.0  # between two warnings about the same wrong clock
 WRONG_MS: Final = 5000  # more than a clock that is synchronized ever differs
 _LONG_STOP_MS: Final = 7 * 86_400_000  # a wrong clock is then as likely as such a long stop
-_MOVED_MS: Final = 100  # broker time has moved by this much since it was saved, so it must be saved again
+# broker time has moved by this much since it was saved, so it must be saved again
+_MOVED_MS: Final = 100
 
 
 class Jumps(NamedTuple):
@@ -75,14 +77,16 @@ class Timekeeper:
         self._tick_s = self._warned_s = clock.monotonic_s()
         self._warned_ms = 0
         self.is_continued = False  # whether broker time continues that of an earlier process
-        self.doubt_ms = 0  # how much it may be ahead of what it should be, because only the clock of the machine tells
+        # how much it may be ahead of what it should be, because only the clock of the machine tells
+        self.doubt_ms = 0
         row = store.get(Table.META, TIME_KEY)
         if row is not None:
             try:
                 self._resume(SavedTime(*_ROW.unpack_from(unseal(TIME_KEY, row))))
             except (StorageError, struct.error) as failure:
                 log.warning("the saved time is damaged, and the broker uses the clock of the machine: %s", failure)
-        self._is_new_member = is_member and not self.is_continued  # the first time that the cluster tells is no correction
+        # the first time that the cluster tells is no correction
+        self._is_new_member = is_member and not self.is_continued
         self._shift_ms = clock.shift_ms  # the last one in the log
         clock.resync(0.0)  # somebody may have changed the clock while the broker was stopped
         self._offsets = self._offsets_ms()

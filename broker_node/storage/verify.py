@@ -23,7 +23,8 @@ from mq9.errors import error, from_reply
 from mq9.lmdb_format.lmdb_file import DATA_FILE
 
 FINDINGS_MAX: Final = 1000  # findings beyond this number are only counted
-_SOURCE: Final = str(Path(__file__).resolve().parents[2])  # the child imports this package from here
+# the child imports this package from here
+_SOURCE: Final = str(Path(__file__).resolve().parents[2])
 
 
 @dataclass(slots=True)

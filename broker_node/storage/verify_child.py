@@ -50,14 +50,19 @@ class _Checker:
         self._path = directory / DATA_FILE
         self._report = report
         self._rows: dict[str, int] = {}
-        self._damaged: Finding | None = None  # a range of damaged records that the next record may extend
+        # a range of damaged records that the next record may extend
+        self._damaged: Finding | None = None
         self._states: dict[int, records.MailboxState] = {}
-        self._counts: dict[int, list[int]] = {}  # mailbox -> rows of MESSAGE by tier, then rows of DELAYED
-        self._indexed: dict[int, list[int]] = {}  # by stream: messages in the rows of subjects, and rows of messages
+        # mailbox -> rows of MESSAGE by tier, then rows of DELAYED
+        self._counts: dict[int, list[int]] = {}
+        # by stream: messages in the rows of subjects, and rows of messages
+        self._indexed: dict[int, list[int]] = {}
         self._purged: dict[int, int] = {}  # by stream: rows up to this sequence do not count
         self._trash: set[int] = set()
-        self._contents: set[bytes] = set()  # keys of the contents of archived blocks that the file must have
-        self._parts: dict[bytes, int] = {}  # by the start of their keys: parts of an object that were not found yet
+        # keys of the contents of archived blocks that the file must have
+        self._contents: set[bytes] = set()
+        # by the start of their keys: parts of an object that were not found yet
+        self._parts: dict[bytes, int] = {}
         self._txn = 0
         self._format = FORMAT  # until the format row is read
         self._row_handlers: dict[Table, Callable[[bytes, bytes], None]] = {
@@ -70,7 +75,8 @@ class _Checker:
             Table.ARCHIVE: self._on_archive,
             Table.OBJECT: self._on_object,
         }
-        self._is_state_damaged = False  # if True, a mailbox without a STATE row is no separate finding
+        # if True, a mailbox without a STATE row is no separate finding
+        self._is_state_damaged = False
 
     def run(self) -> Done:
         """Raises STORAGE_FAILED when a newer release wrote the directory: its rows may differ."""
@@ -92,14 +98,18 @@ class _Checker:
             tree = trees.get(table.name.encode())
             if tree is not None:
                 self._check_table(table, reader, tree)
-            elif table < self._format.tables:  # a directory of an older release lacks the later tables
+            elif table < self._format.tables:
+                # a directory of an older release lacks the later tables
                 self._report(Finding("file", f"{DATA_FILE} has no table {table.name}", table=table.name))
             check_format(self._format, DATA_FILE)  # META, the first table, contains the format
         self._check_counts()
         reader.close()
-        if checkpoint is None or self._has_meta_pages(checkpoint.meta_pages):  # otherwise the next start writes other ones
-            self._check_structure()  # last, because the findings above name the mailboxes of a damaged page
-        for finding in found.findings[1:]:  # last, because there can be more mailboxes than a report lists
+        # otherwise the next start writes other ones
+        if checkpoint is None or self._has_meta_pages(checkpoint.meta_pages):
+            # last, because the findings above name the mailboxes of a damaged page
+            self._check_structure()
+        # last, because there can be more mailboxes than a report lists
+        for finding in found.findings[1:]:
             self._report(finding)
         return Done(self._rows, len(self._states), len(found.records))
 
@@ -114,7 +124,8 @@ class _Checker:
             problems = lmdb.verify.verify(str(self._path))  # type: ignore[no-untyped-call]  # its stub lacks this module
         except lmdb.verify.VerifyError as failure:
             problems = [str(failure)]
-        problems = [problem for problem in problems if "a leak" not in problem]  # pages that nothing uses do no harm
+        # pages that nothing uses do no harm
+        problems = [problem for problem in problems if "a leak" not in problem]
         for problem in problems[:_STRUCTURE_MAX]:
             self._report(Finding("structure", problem))
         if len(problems) > _STRUCTURE_MAX:

@@ -39,7 +39,8 @@ class _Announced(NamedTuple):
     desc: str
     ttl: int
     generation: int  # the last generation whose list contained the mailbox
-    is_expired: bool = False  # it expired while the list was read: a later page may still contain it
+    # it expired while the list was read: a later page may still contain it
+    is_expired: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -48,14 +49,16 @@ class DirectorySubscriber:
 
     client: Client
     sub: Subscription
-    announced: dict[str, _Announced] | None  # by address; None: there is no memory for it, or no event can be lost
+    # by address; None: there is no memory for it, or no event can be lost
+    announced: dict[str, _Announced] | None
     after: bytes = b""  # where the next page begins
     is_complete: bool = False  # the whole list of this generation was read
     is_stale: bool = False  # events may have been lost since this generation began
     is_page_requested: bool = False
     is_sending: bool = False  # `_send_pages` is running
     generation: int = 1
-    unlisted: list[str] = field(default_factory=list)  # announced mailboxes that the complete list did not contain
+    # announced mailboxes that the complete list did not contain
+    unlisted: list[str] = field(default_factory=list)
 
     @property
     def is_idle(self) -> bool:

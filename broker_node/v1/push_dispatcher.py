@@ -71,10 +71,14 @@ from mq9.protocol.message import Fetched
 
 ALL_TIERS: Final = (1 << TIERS) - 1
 MailboxKey = tuple[bytes, bytes]  # the address, and the hash of the owner token
-Position = tuple[int, list[int]]  # mailbox id, and for each tier the id of the last message that was delivered
+# mailbox id, and for each tier the id of the last message that was delivered
+Position = tuple[int, list[int]]
 _NEVER: Final = 1 << 62  # an offset that no socket reaches
-_PAUSE_S: Final = 0.2  # before a hand-over: time for a commit, and for the brokers of the clients to confirm their messages
-_PAUSE_EACH_S: Final = 2.0  # a client that does not read prevents the hand-over, and must not stop the others
+# before a hand-over: time for a commit, and for the brokers of the clients to confirm their
+# messages
+_PAUSE_S: Final = 0.2
+# a client that does not read prevents the hand-over, and must not stop the others
+_PAUSE_EACH_S: Final = 2.0
 
 
 @dataclass(slots=True, eq=False)
@@ -86,14 +90,19 @@ class PushSubscription:
     tiers: int  # bit n: the client wants messages of tier n
     group: str  # the queue name; empty for a plain subscription
     deliver: Callable[[Mailbox, Fetched], None]  # puts one message into the queue of the connection
-    may_receive: Callable[[], bool] = lambda: True  # whether the client still has the grant for this mailbox
+    # whether the client still has the grant for this mailbox
+    may_receive: Callable[[], bool] = lambda: True
     is_closed: bool = False  # the client has unsubscribed, or its connection has closed
-    mailbox_id: int = 0  # the mailbox that `after` belongs to: later another one may have the same address
-    after: list[int] = field(default_factory=lambda: [0] * TIERS)  # plain: the last message that was delivered, by tier
+    # the mailbox that `after` belongs to: later another one may have the same address
+    mailbox_id: int = 0
+    # plain: the last message that was delivered, by tier
+    after: list[int] = field(default_factory=lambda: [0] * TIERS)
     last_served: int = 0  # the value of `PushDispatcher.claim_count` at its last claim
     claimed_bytes: int = 0  # of messages that are claimed and not delivered
-    undelivered: deque[Claim] = field(default_factory=deque)  # durable claims that wait until the socket has room
-    unflushed: deque[tuple[int, Delivery]] = field(default_factory=deque)  # delivered: (offset of the message's end, delivery)
+    # durable claims that wait until the socket has room
+    undelivered: deque[Claim] = field(default_factory=deque)
+    # delivered: (offset of the message's end, delivery)
+    unflushed: deque[tuple[int, Delivery]] = field(default_factory=deque)
 
 
 @dataclass(slots=True, eq=False)
@@ -122,7 +131,8 @@ class PushDispatcher:
         self.staged: dict[Claim, None] = {}  # claims that are not durable, oldest first
         self.is_closed = False
         self.is_store_closed = False  # nothing can be stored any more
-        self._paused: dict[Mailbox, None] | None = None  # those that wait for the end of `pause_claims`
+        # those that wait for the end of `pause_claims`
+        self._paused: dict[Mailbox, None] | None = None
         self._next_pause_s = 0.0
         durable = mailboxes.durable
         self.receipts = {slot: PushReceipts(durable.store, slot) for slot in durable.shard or (None,)}
@@ -417,7 +427,8 @@ class PushDispatcher:
         try:
             group = self.groups.create_group(mailbox, None, params)
         except Mq9Error:
-            return  # too many groups: the subscriptions get nothing, and `mq9 mailbox info` shows why
+            # too many groups: the subscriptions get nothing, and `mq9 mailbox info` shows why
+            return
         mailbox.after_ack_commit(self._on_group_durable, mailbox, group)
 
     def _on_group_durable(self, failure: Mq9Error | None, mailbox: Mailbox, group: Group) -> None:
@@ -445,7 +456,8 @@ class PushDispatcher:
         receipt = self._receipt(mailbox, group, flushed)
         end = unflushed[-1][0] if unflushed else 0
         push.client.flush()
-        if push.client.flushed_offset() < end or not unflushed:  # `flush` may have closed the connection
+        # `flush` may have closed the connection
+        if push.client.flushed_offset() < end or not unflushed:
             return self._pop_flushed(mailbox, group, push)
         if receipt:
             self.receipts[mailbox.slot].write(receipt)

@@ -80,7 +80,8 @@ def new_push_subscription(
             partial(_may_use, mailboxes, client, "receive", tail, is_owner=bool(token)) if address and word in WORDS else _always
         )
         address = tail
-    full_address = b"%b~%b" % (address, token) if token else address  # the client expects what it subscribed to
+    # the client expects what it subscribed to
+    full_address = b"%b~%b" % (address, token) if token else address
     names = PRIORITY_NAMES if client.dialect is Dialect.V1 else NAMES
     has_envelope = client.name == SDK_NAME
 

@@ -52,7 +52,8 @@ async def delegate(customer: mq9.Client, tag: str, page: str) -> str:
 async def main(url: str = URL) -> None:
     """Three agents and a customer."""
     async with mq9.connect(url) as customer, asyncio.TaskGroup() as tasks:
-        tag = (await customer.mailbox_create(ttl_s=3600)).send_address  # a unique tag for the agents of this run
+        # a unique tag for the agents of this run
+        tag = (await customer.mailbox_create(ttl_s=3600)).send_address
         all_registered = asyncio.Barrier(1 + len(ABILITIES))
         agents = {name: tasks.create_task(serve(url, tag, name, all_registered)) for name in ABILITIES}
         await all_registered.wait()

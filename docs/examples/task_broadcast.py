@@ -19,7 +19,8 @@ import mq9
 URL = os.environ.get("MQ9_URL", "nats://127.0.0.1:4222")
 TASKS = 20
 LEASE_S = 2  # after a crash, another worker gets the task after this time; the default is 30 s
-TIMEOUT_S = 30.0  # each call is retried for this time while the broker is unavailable: longer than a restart
+# each call is retried for this time while the broker is unavailable: longer than a restart
+TIMEOUT_S = 30.0
 
 
 async def work(url: str, tasks: str, reports: str, name: str) -> None:

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
-Name = str | tuple[tuple[str, str], ...]  # a DN is a tuple of its attributes, because its text has many forms
+# a DN is a tuple of its attributes, because its text has many forms
+Name = str | tuple[tuple[str, str], ...]
 
 _KINDS: Final = ("email", "DNS", "URI")
 _SHORT: Final = {  # names of OpenSSL -> names in the text of a DN (RFC 4514); others are the same

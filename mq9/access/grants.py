@@ -155,7 +155,8 @@ def _parse_conditions(words: list[str], operations: frozenset[str]) -> dict[str,
     return fields
 
 
-OWNER: Final = parse_grant("owner may send, receive, manage >")  # the line that decides for a valid owner token
+# the line that decides for a valid owner token
+OWNER: Final = parse_grant("owner may send, receive, manage >")
 _OPERATOR: Final = parse_grant("operator may send, receive, manage, publish, subscribe >")
 
 
@@ -223,8 +224,10 @@ class _Node:
     """A token in a tree of patterns. The number of a line is its position in the file."""
 
     children: dict[bytes, _Node] = field(default_factory=dict)
-    lines: list[tuple[int, Grant]] = field(default_factory=list)  # their patterns end with this token
-    open_lines: list[tuple[int, Grant]] = field(default_factory=list)  # their patterns continue with `>`
+    # their patterns end with this token
+    lines: list[tuple[int, Grant]] = field(default_factory=list)
+    # their patterns continue with `>`
+    open_lines: list[tuple[int, Grant]] = field(default_factory=list)
 
     def add(self, number: int, line: Grant) -> None:
         node = self
@@ -290,7 +293,8 @@ class Grants:
         self._rates = _Rates()
         self.by_grantee: dict[str, list[Grant]] = {}
         self._trees: defaultdict[tuple[str, bool, bool], _Node] = defaultdict(_Node)
-        self._tokens: dict[str, dict[bytes, bytes]] = {}  # of the patterns of each grantee; keys and values are the same
+        # of the patterns of each grantee; keys and values are the same
+        self._tokens: dict[str, dict[bytes, bytes]] = {}
         for number, line in enumerate(lines):
             if number == GRANTS_MAX:
                 raise error("LIMIT_EXCEEDED", reason=f"at most {GRANTS_MAX} grants")

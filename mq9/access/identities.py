@@ -58,15 +58,19 @@ class Identities:
         may contain a secret by mistake.
         """
         self._tokens = tokens
-        self._lines: dict[tuple[str, str], tuple[str, str]] = {}  # method and credential -> user, and the hash of a secret
+        # method and credential -> user, and the hash of a secret
+        self._lines: dict[tuple[str, str], tuple[str, str]] = {}
         self._groups: dict[str, frozenset[str]] = {}
         self._passwords: dict[str, str] = {}  # user -> credential
-        self._certificates: dict[certificates.Name, str] = {}  # name in the certificate -> credential
+        # name in the certificate -> credential
+        self._certificates: dict[certificates.Name, str] = {}
         self._digest_key = secrets.token_bytes(32)
-        self._verified: set[bytes] = set()  # `PasswordCheck.key` of correct passwords: at most one for each user
+        # `PasswordCheck.key` of correct passwords: at most one for each user
+        self._verified: set[bytes] = set()
         for line in lines_of_kind(lines, "user"):
             self._add(line)
-        self.uses_nkeys = any(method == "nkey" for method, _ in self._lines)  # then clients must sign a nonce
+        # then clients must sign a nonce
+        self.uses_nkeys = any(method == "nkey" for method, _ in self._lines)
 
     def _add(self, line: Line) -> None:
         match = _LINE(line.text) if len(line.text) <= IDENTITY_CHARS_MAX else None
@@ -118,7 +122,8 @@ class Identities:
             return identity if is_signed else None
         if credentials.password:
             return self._verify_password(credentials.user, credentials.password)
-        token = credentials.auth_token or credentials.user  # the URL nats://TOKEN@host sends the token as the user
+        # the URL nats://TOKEN@host sends the token as the user
+        token = credentials.auth_token or credentials.user
         if token:
             return self._verify_token(token)
         return self._verify_certificate(credentials.certificate or {})

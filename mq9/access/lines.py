@@ -15,7 +15,8 @@ from typing import Final, Literal, NamedTuple
 
 from mq9.errors import Mq9Error, error
 
-Kind = Literal["", "grant", "user", "limit", "check", "pattern", "trust", "require", "tenant"]  # empty: at most a comment
+# empty: at most a comment
+Kind = Literal["", "grant", "user", "limit", "check", "pattern", "trust", "require", "tenant"]
 
 _KEYWORDS: Final[dict[str, Kind]] = {each: each for each in ("user", "limit", "check", "pattern", "trust", "require", "tenant")}
 _EFFECTS: Final = ("may", "never")

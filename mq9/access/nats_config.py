@@ -97,7 +97,8 @@ class _Parser:
         double, single, block, bare = match.groups()
         if double is not None:
             return _ESCAPED.sub(_unescaped, double)
-        if bare is None or not bare.startswith("$") or bare.startswith("$2a$"):  # the hash of a password needs no quotes
+        # the hash of a password needs no quotes
+        if bare is None or not bare.startswith("$") or bare.startswith("$2a$"):
             return next(text for text in (single, block, bare) if text is not None)
         return self._variable(bare[1:])
 

@@ -28,7 +28,8 @@ def read_or_create(data_dir: Path) -> str:
     path, owner = data_dir / FILE, data_dir.stat()
     with suppress(FileExistsError), os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         if os.geteuid() == 0:
-            os.fchown(file.fileno(), owner.st_uid, owner.st_gid)  # the broker may run as another user
+            # the broker may run as another user
+            os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
         file.write(PREFIX + secrets.token_urlsafe(32))
     return path.read_text()
 

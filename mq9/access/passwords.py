@@ -112,12 +112,16 @@ class PasswordVerifier:
     def __init__(self, call_soon_threadsafe: Callable[[Callable[[], None]], object]) -> None:
         self._call_soon = call_soon_threadsafe
         self._threads = ThreadPoolExecutor(PASSWORD_CHECKS_MAX, "mq9-password")
-        self._running: dict[bytes, _Turn | None] = {}  # by the key of the check; None: it is abandoned
+        # by the key of the check; None: it is abandoned
+        self._running: dict[bytes, _Turn | None] = {}
         self._started = 0
         self._waiting: dict[_Turn, list[_Waiting]] = {}  # the next turn is first
-        self._abandoned: dict[bytes, PasswordCheck] = {}  # by key: their clients have gone, and perhaps sent messages before
-        self._clients: dict[bytes, list[tuple[OnVerified, IsWaiting]]] = {}  # by the key of the check
-        self._numbers: dict[bytes, int] = {}  # by the same key, oldest first; also of passwords that no client waits for
+        # by key: their clients have gone, and perhaps sent messages before
+        self._abandoned: dict[bytes, PasswordCheck] = {}
+        # by the key of the check
+        self._clients: dict[bytes, list[tuple[OnVerified, IsWaiting]]] = {}
+        # by the same key, oldest first; also of passwords that no client waits for
+        self._numbers: dict[bytes, int] = {}
         self._last_number = 0
 
     def verify(self, check: PasswordCheck, network: str, on_verified: OnVerified, is_waiting: IsWaiting = _always) -> None:

@@ -8,7 +8,8 @@ from typing import Any, Final, NamedTuple
 
 from mq9.limits import PRINCIPAL_CHARS_MAX
 
-_RESERVED: Final = frozenset(("anyone", "user", "limit"))  # words with a meaning at the begin of a line
+# words with a meaning at the begin of a line
+_RESERVED: Final = frozenset(("anyone", "user", "limit"))
 
 
 class Principal(NamedTuple):
@@ -32,7 +33,8 @@ class Author(NamedTuple):
 
 
 OPERATOR_NAME: Final = "$operator"  # no user can have it
-NO_ACCOUNT: Final = Principal("")  # the account of the broker itself and of its operator, who have no quotas
+# the account of the broker itself and of its operator, who have no quotas
+NO_ACCOUNT: Final = Principal("")
 
 
 class Actor(NamedTuple):
@@ -52,7 +54,9 @@ class Identity(NamedTuple):
     principal: Principal
     method: str  # password, key, nkey, certificate or token
     credential: (
-        str  # which one: the salt of a password, the ID of an API key, an nkey, a name in a certificate, a key of the issuer
+        # which one: the salt of a password, the ID of an API key, an nkey, a name in a certificate,
+        # a key of the issuer
+        str
     )
     expires_ms: int = 0  # 0: never
 
@@ -68,7 +72,8 @@ class Credentials:
     jwt: str = ""  # of a client with a `.creds` file
     sig: str = ""
     nonce: str = ""
-    certificate: Mapping[str, Any] | None = None  # verified by the TLS layer, in the format of ssl.SSLSocket.getpeercert()
+    # verified by the TLS layer, in the format of ssl.SSLSocket.getpeercert()
+    certificate: Mapping[str, Any] | None = None
 
 
 def is_name(text: str) -> bool:

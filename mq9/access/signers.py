@@ -54,7 +54,8 @@ class Signers:
         """Ignores all other lines. Raises INVALID_REQUEST with the number of a wrong line."""
         self.trusted: list[Trust] = []
         self.requirements: list[Requirement] = []
-        self.unclear: list[tuple[Line, str]] = []  # lines of which only a part counts, each with the explanation
+        # lines of which only a part counts, each with the explanation
+        self.unclear: list[tuple[Line, str]] = []
         for line in lines_of_kind(lines, "trust", "require"):
             try:
                 self._add(line)

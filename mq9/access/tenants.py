@@ -17,7 +17,8 @@ from mq9.errors import error
 from mq9.protocol.agent_names import address_of, clean_name, dead_letter_address
 
 GROUP_PREFIX: Final = "tenant:"
-ACCOUNT_PREFIX: Final = f"group:{GROUP_PREFIX}"  # of the account that pays for the mailboxes that other users create in a tenant
+# of the account that pays for the mailboxes that other users create in a tenant
+ACCOUNT_PREFIX: Final = f"group:{GROUP_PREFIX}"
 INBOXES: Final = "_INBOX_TENANT."  # not under `_INBOX.`, which each client may name without a grant
 EXACT: Final = "prefix=always"  # in the line of a tenant: see `Names`
 
@@ -26,7 +27,7 @@ RESERVED: Final = {
     "a2a": "the A2A gateway", "agent": "agents without Latin letters in their names", "agents": "the agent protocol for NATS",
     "amq": "AMQP", "celery": "Celery", "mq9": "the audit log for Kafka",
     **dict.fromkeys(("anonymous", "anyone", "limit", "user"), "access control"),
-}  # fmt: skip
+}
 
 _NAME: Final = "[a-z0-9]{1,32}"  # without `.` and `_`, so that no prefix contains another
 is_tenant_name: Final = re.compile(_NAME).fullmatch
@@ -112,7 +113,8 @@ class Names(NamedTuple):
     """Maps the names that the programs of a tenant use to full names, and back. Without a prefix, it changes nothing."""
 
     prefix: str = ""
-    is_exact: bool = False  # the mapping is one to one. Otherwise a name that begins with the prefix is a full name already
+    # the mapping is one to one. Otherwise a name that begins with the prefix is a full name already
+    is_exact: bool = False
 
     @property
     def tenant(self) -> str:

@@ -15,7 +15,8 @@ _MQ9: Final = "mq9://"
 _INTERFACES: Final = ("supportedInterfaces", "supported_interfaces", "additionalInterfaces", "additional_interfaces")
 ENDPOINTS: Final = ("url", *_INTERFACES)  # the fields of a card
 _NEED_A_HOST: Final = frozenset(("http", "https", "ws", "wss", "grpc", "grpcs", "mqtt", "mqtts", "nats"))
-_is_host: Final = re.compile(r"[^\s<>{}$\\\"|^*]+").fullmatch  # these characters are those of placeholders
+# these characters are those of placeholders
+_is_host: Final = re.compile(r"[^\s<>{}$\\\"|^*]+").fullmatch
 _MQTT_AGENT: Final = re.compile(r"(?:mqtts?://[^/]++(?:/[^/]++)*|wss?://.*a2a/v1/\w++)/([^/]++)/([^/]++)/([^/]++)")
 _URL_CHARS_MAX: Final = 2048  # that are read: the host is at the beginning
 _INTERFACES_MAX: Final = 64  # that are read of one list; cards have up to four
@@ -63,7 +64,8 @@ def _problem(url: str) -> str:
         if url.startswith(_MQ9) and (mailbox := _mailbox_in(url)):
             check_public_address(mailbox.partition("@")[0].encode())
         if parts.scheme in _NEED_A_HOST:
-            is_valid = (_is_host(parts.hostname or "") and parts.port != 0) or parts.path.isdigit()  # `grpc:50051` is a host
+            # `grpc:50051` is a host
+            is_valid = (_is_host(parts.hostname or "") and parts.port != 0) or parts.path.isdigit()
         else:
             is_valid = bool(parts.scheme or url.startswith("/") or (_is_host(url) and "://" not in url))
     except RequestError:

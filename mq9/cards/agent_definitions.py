@@ -30,7 +30,7 @@ from mq9.protocol.agent_names import clean_name
 _TEAMS: Final = (
     "agents", "agent", "subagents", "sub_agents", "subAgents", "participants", "members", "workers", "roles", "personas",
     "assistants", "customModes", "customAgents", "modes", "mode",
-)  # fmt: skip
+)
 _WRAPPERS: Final = ("config", "spec", "team", "teams", "crew", "crews", "swarm", "workflow", "components")
 _LISTS: Final = ("agents", "servers", "entries", "items", "results", "tools", "functions", "customModes", "data")
 _NAMES: Final = ("name", "displayName", "display_name", "title", "slug", "identifier", "id")
@@ -39,14 +39,16 @@ _ROLES: Final = ("role", "goal")
 _SYSTEM_PROMPTS: Final = (
     "instructions", "instruction", "developer_instructions", "system_prompt", "systemPrompt", "system_message", "roleDefinition",
     "backstory",
-)  # fmt: skip
-_BEHAVIOUR: Final = (*_ROLES, *_SYSTEM_PROMPTS, "prompt")  # an agent has one of these, and a team or a task has none
+)
+# an agent has one of these, and a team or a task has none
+_BEHAVIOUR: Final = (*_ROLES, *_SYSTEM_PROMPTS, "prompt")
 _REGISTER_FIELDS: Final = frozenset(("mailbox", "payload", "agent_card"))
 _is_task_file: Final = re.compile(r"(?i)(?:^|[_-])tasks(?:$|[_-])").search
 _A2A_FIELDS: Final = frozenset(
     ("protocolVersion", "supportedInterfaces", "preferredTransport", "defaultInputModes", "defaultOutputModes")
 )
-_CARD_FIELDS: Final = _A2A_FIELDS | {"agent_card", "skills", "capabilities", "tags"}  # `--name` can complete such a card
+# `--name` can complete such a card
+_CARD_FIELDS: Final = _A2A_FIELDS | {"agent_card", "skills", "capabilities", "tags"}
 _OFFICIAL: Final = "io.modelcontextprotocol.registry/official"
 
 
@@ -261,9 +263,11 @@ def _unwrapped(value: dict[str, Any]) -> dict[str, Any]:
     for key in ("server", "function"):
         if isinstance(inner := value.get(key), dict) and "name" in inner and "name" not in value:
             return inner
-    if isinstance(value.get("metadata"), dict) and isinstance(value.get("spec"), dict):  # a Kubernetes resource
+    # a Kubernetes resource
+    if isinstance(value.get("metadata"), dict) and isinstance(value.get("spec"), dict):
         return {**value["spec"], "name": value["metadata"].get("name")}
-    if isinstance(inner := value.get("config"), dict) and inner.get("name"):  # a component of AutoGen
+    # a component of AutoGen
+    if isinstance(inner := value.get("config"), dict) and inner.get("name"):
         return inner
     return value
 
@@ -276,7 +280,8 @@ def _definition(item: _Item, *, is_json: bool) -> Definition | None:
     official = _official(value)
     if _is_withdrawn(value, official):
         return None
-    is_registered = isinstance(value.get("agent_info"), str)  # in the output of `mq9 agent ls --json`, this is the body
+    # in the output of `mq9 agent ls --json`, this is the body
+    is_registered = isinstance(value.get("agent_info"), str)
     is_function = isinstance(value.get("function"), dict)
     value = msgspec.json.decode(shallow(value["agent_info"]), type=dict[str, Any]) if is_registered else _unwrapped(value)
     is_tool = is_function or not value.keys().isdisjoint(("inputSchema", "input_schema", "parameters"))

@@ -112,7 +112,8 @@ def _without_security(owner: Any) -> Any:
 
 
 def _without_flat_scheme(scheme: Any) -> Any:
-    kind = next((key for key in _SCHEME_TYPES if key in _object(scheme)), "mtlsSecurityScheme")  # only this one can be empty
+    # only this one can be empty
+    kind = next((key for key in _SCHEME_TYPES if key in _object(scheme)), "mtlsSecurityScheme")
     inner = _object(_object(scheme).get(kind))
     return _without(scheme, {**inner, "type": _SCHEME_TYPES[kind], "in": inner.get("location")})
 

@@ -62,7 +62,8 @@ def _without_fence(text: str) -> str:
     """The text inside a Markdown code block, as people copy it from a chat."""
     lines = text.strip().split("\n")
     is_fenced = len(lines) > 1 and lines[0].startswith("```") and lines[-1].strip() == "```"
-    return "\n".join(["", *lines[1:-1]]) if is_fenced else text  # the empty line keeps the numbers of the others
+    # the empty line keeps the numbers of the others
+    return "\n".join(["", *lines[1:-1]]) if is_fenced else text
 
 
 def _without_comments(text: str) -> str:
@@ -185,8 +186,10 @@ def _markdown(text: str, path: str) -> list[Part]:
     header = front_matter.parse(lines[start:end], start + 1)
     fields = {key.lower() if key in ("Name", "Description") else key: value for key, value in header.value.items()}
     if isinstance(description := fields.get("description"), str):
-        fields["description"] = description.replace("\\n", "\n")  # Claude Code writes its examples on one line
-    if fields.keys() & {"name", "description"} or not any(map(_has_objects, fields.values())):  # else it may list agents
+        # Claude Code writes its examples on one line
+        fields["description"] = description.replace("\\n", "\n")
+    # else it may list agents
+    if fields.keys() & {"name", "description"} or not any(map(_has_objects, fields.values())):
         fields["prompt"] = "\n".join(lines[end + 1 :])
     parts = [Part(fields, name=name_of(path))]
     parts += [_twice(f"line {line}", key) for line, key in header.repeated]
@@ -209,5 +212,6 @@ def _fences_outside_code(lines: list[str], start: int) -> Iterator[int]:
                 blocks.pop()
             else:
                 blocks.append(match[1])
-        elif not blocks and line.rstrip().endswith(_FENCE):  # the file before it may have had no line end
+        elif not blocks and line.rstrip().endswith(_FENCE):
+            # the file before it may have had no line end
             yield index

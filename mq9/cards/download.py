@@ -26,7 +26,8 @@ from mq9.cards.documents import ENDINGS
 from mq9.clock import Clock
 from mq9.errors import error
 
-WELL_KNOWN: Final = ("/.well-known/agent-card.json", "/.well-known/agent.json")  # A2A 0.3 and later; 0.2
+# A2A 0.3 and later; 0.2
+WELL_KNOWN: Final = ("/.well-known/agent-card.json", "/.well-known/agent.json")
 DOCUMENT_BYTES_MAX: Final = 1024 * 1024
 TIMEOUT_S: Final = 10.0  # for the whole import with name lookups, redirects and both URLs
 REDIRECTS_MAX: Final = 3
@@ -181,7 +182,8 @@ def _request(target: _Target, deadline: _Deadline) -> tuple[int, str, bytes]:
             if len(body) > DOCUMENT_BYTES_MAX:
                 raise error("PAYLOAD_TOO_LARGE", size=len(body), limit=DOCUMENT_BYTES_MAX)
             left_s = deadline.left_s(target.url)
-            if connection.sock is not None:  # http.client closes the socket after the last byte, unless the connection stays open
+            # http.client closes the socket after the last byte, unless the connection stays open
+            if connection.sock is not None:
                 connection.sock.settimeout(left_s)
         return response.status, response.getheader("Location") or "", bytes(body)
     except (OSError, http.client.HTTPException, ValueError) as failure:

@@ -9,9 +9,11 @@ from typing import Any, Final, NamedTuple
 
 
 class _Field(NamedTuple):
-    default: object = None  # None: the field stays with each value, as `optional` fields and messages do
+    # None: the field stays with each value, as `optional` fields and messages do
+    default: object = None
     is_required: bool = False
-    message: dict[str, _Field] | None = None  # the type of the value, of each item of a list, or of each value of a map
+    # the type of the value, of each item of a list, or of each value of a map
+    message: dict[str, _Field] | None = None
     is_map: bool = False
 
 

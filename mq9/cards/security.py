@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-_FIELDS: Final = ("securityRequirements", "security_requirements", "security")  # the last one is that of protocol 0.3
+# the last one is that of protocol 0.3
+_FIELDS: Final = ("securityRequirements", "security_requirements", "security")
 
 
 class Security(NamedTuple):
     """The security requirements of a card."""
 
     schemes: list[str]  # their names
-    demands: list[tuple[object, object]]  # None for the card, or the id of a skill; and its alternatives
+    # None for the card, or the id of a skill; and its alternatives
+    demands: list[tuple[object, object]]
 
     def follows_from(self, signed: Security) -> bool:
         """Whether the signed part leaves no choice, except that the card may demand its only scheme, without scopes."""

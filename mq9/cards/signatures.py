@@ -51,7 +51,8 @@ class _Claims(Binding, frozen=True, omit_defaults=True):
 class _Header(msgspec.Struct):
     alg: str
     kid: str = ""
-    crit: list[str] | None = None  # extensions that a verifier must know (RFC 7515, 4.1.11). This one knows none
+    # extensions that a verifier must know (RFC 7515, 4.1.11). This one knows none
+    crit: list[str] | None = None
     mq9: _Claims = _Claims()
 
 
@@ -89,7 +90,8 @@ def sign(card: dict[str, Any], private_key: Any, binding: Binding, kid: str = ""
     claims = _Claims(binding.name, binding.mailbox, _security_hash(card) if any(security_of(card)) else "")
     if claims != _Claims():
         header["mq9"] = msgspec.to_builtins(claims)
-    algorithm = "RS256" if "RS256" in key.algorithms else max(key.algorithms)  # of its two names, all libraries know EdDSA
+    # of its two names, all libraries know EdDSA
+    algorithm = "RS256" if "RS256" in key.algorithms else max(key.algorithms)
     earlier = msgspec.convert(card.get("signatures") or [], list[dict[str, Any]])
     signatures = [each for each in earlier if not _is_replaced(_read(each), header["kid"], algorithm, binding)]
     for form in forms_to_sign(card):

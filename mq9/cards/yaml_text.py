@@ -16,7 +16,8 @@ from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 _NO_LINE_ENDS: Final = {0x85: "\U0010fff0", 0x2028: "\U0010fff1", 0x2029: "\U0010fff2"}
 _RESTORED: Final = {ord(char): code for code, char in _NO_LINE_ENDS.items()}
 
-CHARS_MAX: Final = 16 * 1024 * 1024  # of a document after its aliases are replaced: a few lines can describe a huge one
+# of a document after its aliases are replaced: a few lines can describe a huge one
+CHARS_MAX: Final = 16 * 1024 * 1024
 
 
 class Document(NamedTuple):

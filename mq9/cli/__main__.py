@@ -13,7 +13,8 @@ from mq9.service_links import remove_service_links
 
 SERVERS = ("server", "broker", "meta")
 OWN_PACKAGES = ("mq9", "broker_node", "meta_service")
-EXTRAS = {"a2a": "a2a", "mcp": "mcp", "uvicorn": "mcp"}  # of missing packages; all others belong to `server`
+# of missing packages; all others belong to `server`
+EXTRAS = {"a2a": "a2a", "mcp": "mcp", "uvicorn": "mcp"}
 
 
 def main() -> None:
@@ -23,7 +24,8 @@ def main() -> None:
         print(f"mq9 {__version__}")  # noqa: T201  # the fastest answer: no import
         return
     if arguments and arguments[0] in SERVERS and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # at once, because click would turn Ctrl-C into exit code 1
+        # at once, because click would turn Ctrl-C into exit code 1
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
     process_one.hold_signals()
     remove_service_links()
     restart_without_secrets(arguments)
@@ -31,10 +33,12 @@ def main() -> None:
     # Imported late, because the lines above need neither click nor the table of commands.
     from mq9.cli.root import app  # noqa: PLC0415
 
-    if isinstance(getattr(sys.stdout, "buffer", None), io.FileIO):  # PYTHONUNBUFFERED: after Ctrl+Z, a write would be incomplete
+    # PYTHONUNBUFFERED: after Ctrl+Z, a write would be incomplete
+    if isinstance(getattr(sys.stdout, "buffer", None), io.FileIO):
         sys.stdout = os.fdopen(sys.stdout.fileno(), "w", buffering=1, encoding=sys.stdout.encoding, closefd=False)
     if isinstance(sys.stdout, io.TextIOWrapper):  # otherwise there is no standard output
-        sys.stdout.reconfigure(errors="backslashreplace")  # as standard error: not every terminal can show every character
+        # as standard error: not every terminal can show every character
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         app(prog_name="mq9")
     except ModuleNotFoundError as missing:

@@ -43,8 +43,10 @@ async def a2a(
     The agents need no address, and can be offline: their mailboxes keep the requests. If the broker needs credentials, the
     clients of the gateway need them too.
     """
-    os.environ.setdefault("OTEL_INSTRUMENTATION_A2A_SDK_ENABLED", "false")  # with it, the SDK prints a warning
-    logging.getLogger("a2a").setLevel(logging.CRITICAL)  # clients could fill the log with their invalid requests
+    # with it, the SDK prints a warning
+    os.environ.setdefault("OTEL_INSTRUMENTATION_A2A_SDK_ENABLED", "false")
+    # clients could fill the log with their invalid requests
+    logging.getLogger("a2a").setLevel(logging.CRITICAL)
     from mq9.client.client import Client  # noqa: PLC0415  # a third of the start-up time
     from mq9.client.transport.connection import redacted, server_list  # noqa: PLC0415
     from mq9.integrations.a2a.callers import Callers  # noqa: PLC0415  # needs the extra `a2a`

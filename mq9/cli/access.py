@@ -156,7 +156,8 @@ def _hash_of_new_password() -> str:
     if sys.stdin.isatty():
         return hash_password(click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True))
     line = sys.stdin.buffer.readline()
-    if detect_encoding(line) not in ("utf-8", "utf-8-sig"):  # a line end in UTF-16 is more than one byte
+    # a line end in UTF-16 is more than one byte
+    if detect_encoding(line) not in ("utf-8", "utf-8-sig"):
         line += sys.stdin.buffer.read()
     try:
         password = next(lines_of(decode_text(line)), "")
@@ -231,7 +232,8 @@ async def add_grant(session: Session, line: GrantLine) -> None:
     """Add one or more grants, each quoted or on its own line."""
     from mq9.access.lines import read_line  # noqa: PLC0415  # --help does not need it
 
-    texts = line if all(" " in word for word in line) else (" ".join(line),)  # several grants, or the words of one
+    # several grants, or the words of one
+    texts = line if all(" " in word for word in line) else (" ".join(line),)
     added = [_parse((each,)) for text in texts for each in lines_of(text) if read_line(each).kind]
     if not added:
         raise click.UsageError("there is no grant in this text")

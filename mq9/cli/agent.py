@@ -144,7 +144,7 @@ async def discover(
         agents = await client.agent_discover(
             text, keywords=keywords, tags=tag, status=status, limit=limit, page=page, explain=explain, clusters=clusters,
             owner=owner, verified=verified,
-        )  # fmt: skip
+        )
     _print(session, agents)
 
 

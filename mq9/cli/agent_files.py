@@ -68,7 +68,8 @@ class Reader:
     timeout_s: float = 10.0
     found: list[Found] = field(default_factory=list)
     problems: list[Problem] = field(default_factory=list)
-    left_out: set[str] = field(default_factory=set)  # the names of the fields that are not published
+    # the names of the fields that are not published
+    left_out: set[str] = field(default_factory=set)
     _places: dict[str, str] = field(default_factory=dict)  # by the name of the agent
 
     def read(self, source: str, *, is_host: bool = False) -> None:

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from mq9.client.client import Client
 
 WINDOW: Final = 64  # registrations that run at the same time
-PATIENCE: Final = 12  # times --timeout: the broker replies when its language model has read all agents that arrived before
+# times --timeout: the broker replies when its language model has read all agents that arrived
+# before
+PATIENCE: Final = 12
 NAMES_SHOWN: Final = 10
 
 
@@ -76,7 +78,8 @@ class Loading:
             except RequestError as failure:
                 if failure.code != "INVALID_ADDRESS" or body.get("mailbox"):
                     raise
-                body["mailbox"] = address_of(found.name)  # an older broker does not make the address itself
+                # an older broker does not make the address itself
+                body["mailbox"] = address_of(found.name)
                 await client.agent_register(body, timeout_s=PATIENCE * client.timeout_s)
         except RequestError as failure:
             self.reader.problems.append(Problem(found.place, found.name, failure, exits.exit_code(failure)))

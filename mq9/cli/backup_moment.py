@@ -26,7 +26,8 @@ ATTEMPTS: Final = 10
 REST_S: Final = 1.0  # between two attempts, so that clients can work
 REPLY: Final = "mq9-part "  # begins the replies of a part: a login shell can print other lines
 
-Part = Callable[..., Any]  # gets the name of a method of `LocalPart` and its arguments, and returns its result
+# gets the name of a method of `LocalPart` and its arguments, and returns its result
+Part = Callable[..., Any]
 
 
 def remote_part(name: str, write: Callable[[bytes], object], read_line: Callable[[], bytes]) -> Part:

@@ -33,7 +33,8 @@ class LocalPart:
         self.data = HeldData(directory)
         self._store = store
         self._request: PauseRequest | None = None
-        self._checkpoint: Checkpoint | None = None  # at the moment; None: the broker has not confirmed a pause
+        # at the moment; None: the broker has not confirmed a pause
+        self._checkpoint: Checkpoint | None = None
 
     def __call__(self, step: str, *arguments: object) -> Any:
         if step not in _STEPS:
@@ -46,7 +47,8 @@ class LocalPart:
     def pause(self) -> None:
         """Hold the data of a broker. One that is stopped, or of an earlier release, does not reply to the request."""
         directory = self.data.directory
-        with suppress(OSError):  # the disk is full or read-only: `resume` finds out whether the data has changed
+        # the disk is full or read-only: `resume` finds out whether the data has changed
+        with suppress(OSError):
             self._request = None if self.data.is_backup else PauseRequest(directory)
         request, until_s = self._request, time.monotonic() + _REPLY_WAIT_S
         if request is not None and unfinished_checkpoint(directory) is not None:

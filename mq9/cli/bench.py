@@ -55,7 +55,7 @@ class _Measurement:
             output.json_line({
                 "bench": self.name, "messages": self.messages, "size": self.size_bytes, "seconds": seconds, "per_second": rate,
                 "latency_ms": latencies_ms,
-            })  # fmt: skip
+            })
             return
         output.line(f"{self.name}: {self.messages} messages of {self.size_bytes} B in {seconds:.2f} s")
         output.line(f"{rate:,.0f} messages/s, {output.size_text(rate * self.size_bytes)}/s")

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 app = Verbs(help="Run a cluster of brokers, show its state, and move its slots.")
 
 POLL_S: Final = 0.2
-COPY_MIB_PER_S_MIN, COPY_MIB_PER_S_MAX = 0.1, 1_000_000  # with less, one part of a copy would look like a stalled job
+# with less, one part of a copy would look like a stalled job
+COPY_MIB_PER_S_MIN, COPY_MIB_PER_S_MAX = 0.1, 1_000_000
 _CLIENTS: Final = {each.port: each.clients for each in OPTIONAL_FOR_CLIENTS}
 _PORT: Final = click.IntRange(-1, 65_535)
 _OF_EACH_BROKER: Final = {
@@ -95,7 +96,8 @@ def _add_settings(command: click.Command) -> None:
     for name in (name for name in FIELDS if name not in taken):
         kind, flag = type(FIELDS[name].default), name.replace("_", "-")
         flags = f"--{flag}/--no-{flag}" if kind is bool else f"--{flag}"
-        if name in _CLIENTS:  # with `envvar`, also a variable with the default replaces the stored port
+        # with `envvar`, also a variable with the default replaces the stored port
+        if name in _CLIENTS:
             text = f"Port of the first broker for {_CLIENTS[name]} clients. -1: off."
             command.params.append(click.Option([name, flags], type=_PORT, default=None, envvar=env(name), help=text))
         else:
@@ -119,13 +121,14 @@ def _detach(data_dir: Path) -> int:
         process = subprocess.Popen(  # noqa: S603  # this program with the same arguments
             [sys.executable, "-P", "-m", "mq9.cli", *arguments],
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, start_new_session=True, text=True,
-        )  # fmt: skip
+        )
     assert process.stdout is not None
     with process.stdout:
         for line in process.stdout:
             output.line(line.rstrip("\n"))
             if " cluster ready " in line:
-                process.returncode = exits.OK  # prevents the warning of Popen that the process still runs
+                # prevents the warning of Popen that the process still runs
+                process.returncode = exits.OK
                 return exits.OK
     code = process.wait()
     reason = (data_dir / "up.log").read_bytes()[start:].decode(errors="replace").splitlines()

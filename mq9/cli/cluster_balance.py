@@ -52,5 +52,6 @@ async def _transfer_all(client: MetaClient) -> None:
     view = await client.view()
     for slot, to in balancing_transfers(view.brokers, view.slots):
         change = meta.TransferPrimary(slot=slot.slot, epoch=slot.epoch, ver=slot.ver, to=to)
-        await client.admin(meta.AdminRequest(transfer=change))  # a slot that changed at the same time keeps its leader
+        # a slot that changed at the same time keeps its leader
+        await client.admin(meta.AdminRequest(transfer=change))
         await asyncio.sleep(PAUSE_S)

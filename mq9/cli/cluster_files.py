@@ -27,7 +27,8 @@ from mq9.disk import sync_file
 from mq9.errors import error
 
 HOST: Final = "127.0.0.1"
-PORTS: Final = range(20_000, 32_000)  # below the ports that Linux (32768) and others (49152) use for outgoing connections
+# below the ports that Linux (32768) and others (49152) use for outgoing connections
+PORTS: Final = range(20_000, 32_000)
 FILE: Final = "cluster.json"
 DEFAULT_DIRECTORY: Final = "mq9-cluster"
 FIRST_BROKER: Final = "broker1"
@@ -201,7 +202,8 @@ def _free_ports(count: int, excluded: Container[int] = ()) -> list[int]:
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as a server: connections that have ended do not matter
+        # as a server: connections that have ended do not matter
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((HOST, port))
         except OSError:

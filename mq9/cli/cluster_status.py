@@ -37,9 +37,11 @@ class ClusterStatus:
     summary: Summary
     meta_nodes: list[dict[str, Any]]
     heartbeats: dict[str, meta.HeartbeatRequest]
-    wrong_clocks: dict[str, float] = field(default_factory=dict)  # machine -> seconds that its clock is ahead of most others
+    # machine -> seconds that its clock is ahead of most others
+    wrong_clocks: dict[str, float] = field(default_factory=dict)
     jobs: list[meta.Job] = field(default_factory=list)
-    meta_levels: dict[str, int] = field(default_factory=dict)  # the feature level of each meta node; 0: old, or unknown
+    # the feature level of each meta node; 0: old, or unknown
+    meta_levels: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     async def read(cls, session: ClusterSession) -> ClusterStatus:
@@ -218,7 +220,7 @@ class ClusterStatus:
             "weight": broker.weight, "without_storage": broker.without_storage, **share_fields(self.summary.shares[broker.id]),
             "offsets_lag": heartbeat.offsets_waiting if heartbeat else 0, "disk_free": heartbeat.free_bytes if heartbeat else 0,
             "release": heartbeat.release if heartbeat else "",
-        }  # fmt: skip
+        }
 
     def _groups(self) -> list[dict[str, Any]]:
         """The groups that the leaders of their slots reported, the largest lag first."""
@@ -231,7 +233,7 @@ class ClusterStatus:
             for broker, heartbeat in self.heartbeats.items()
             for each in heartbeat.groups
             if leaders.get(each.mailbox >> 48) == broker
-        ]  # fmt: skip
+        ]
         return sorted(groups, key=lambda group: (-group["lag"], -group["oldest_age_s"], group["mailbox"], group["group"]))
 
 
@@ -275,7 +277,7 @@ def slot_fields(slot: meta.Slot) -> dict[str, Any]:
         "slot": slot.slot, "epoch": slot.epoch, "primary": slot.primary, "in_sync": list(slot.isr),
         "replicas": list(slot.replicas), "adding": list(slot.adding), "removing": list(slot.removing),
         "eligible": list(slot.eligible),
-    }  # fmt: skip
+    }
 
 
 def shard_fields(slot: meta.Slot) -> dict[str, Any]:
@@ -302,7 +304,8 @@ def _shard_row(shard: dict[str, Any]) -> list[str]:
 
 
 def _group_row(group: dict[str, Any]) -> tuple[object, ...]:
-    lag = f"{group['lag']}+" if group["lag"] >= GROUP_LAG_COUNT_MAX else group["lag"]  # brokers stop counting at the limit
+    # brokers stop counting at the limit
+    lag = f"{group['lag']}+" if group["lag"] >= GROUP_LAG_COUNT_MAX else group["lag"]
     age = output.duration_text(group["oldest_age_s"]) if group["lag"] else "-"
     return group["mailbox"], group["group"], lag, age, group["leader"]
 

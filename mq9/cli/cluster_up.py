@@ -22,7 +22,7 @@ from mq9.settings import FIELDS, WILDCARDS, Settings, check_ports, env, host_por
 _OWN: Final = {
     "node_id": FIRST_BROKER, "first_broker": FIRST_BROKER, "meta": f"{HOST}:1", "server_dir": "", "workers": 1,
     "peer_host": HOST, "peer_advertise": "",
-}  # fmt: skip
+}
 # The purpose in cluster.json, by the name of the setting.
 _OPTIONAL_PORTS: Final = {each.port: each.purpose for each in (*OPTIONAL_FOR_CLIENTS, METRICS)}
 _FIXED_PORTS: Final = {each.port: each.purpose for each in (MONITOR, PEERS)}  # each broker has one
@@ -46,7 +46,8 @@ async def run(root: Path, size: Size, flags: Mapping[str, Any], config: str, *, 
     settings = resolve({**flags, **_OWN}, os.environ, config)
     given = {name for name, field in FIELDS.items() if flags.get(name) is not None or getattr(settings, name) != field.default}
     ports = {each.port: getattr(settings, each.port) for each in LISTENERS if each.port in given}
-    os.environ.update({env(name): str(getattr(settings, name)) for name in given})  # other users can see arguments
+    # other users can see arguments
+    os.environ.update({env(name): str(getattr(settings, name)) for name in given})
     for name in (*_OWN, *ports, "access_file"):
         os.environ.pop(env(name), None)
     with cluster_files.lock(root):
@@ -107,7 +108,7 @@ class _Cluster:
             self._files, [text for name, value in flags.items() for text in (f"--{name}", str(value))], restart=restart,
             on_ready=self._print_ready, on_meta_ready=self._on_meta_ready,
             broker_flags={name: self._flags(number, name) for number, name in enumerate(self._files.brokers)},
-        )  # fmt: skip
+        )
 
     def _flags(self, number: int, broker: str) -> list[str]:
         """The flags of the broker with this number, from 0, that depend on the settings."""

@@ -137,7 +137,8 @@ async def _open_dead_letters(client: Client, name: str) -> None:
     """If `name` leads to an agent, let it stand for the dead letters of this agent."""
     from mq9.protocol.agent_names import dead_letter_address  # noqa: PLC0415  # --help does not need it
 
-    with suppress(Forbidden, NotFound):  # the command reports it, unless only this request lacks a grant
+    # the command reports it, unless only this request lacks a grant
+    with suppress(Forbidden, NotFound):
         info = await client.mailbox_info(name)
         dead = dead_letter_address(info.mail_address)
         if info.agent and dead.partition("~")[0] == info.dead_letter:
@@ -190,7 +191,8 @@ def exit_on_error(*, as_json: bool) -> Iterator[None]:
     except Mq9Error as failure:
         output.error(failure, as_json=as_json)
         sys.exit(exits.exit_code(failure))
-    except UnicodeEncodeError as failure:  # Python keeps the bytes of an argument that are no text, so that they can name a file
+    except UnicodeEncodeError as failure:
+        # Python keeps the bytes of an argument that are no text, so that they can name a file
         text = failure.object[:100].encode("ascii", "backslashreplace").decode()
         reason = f"this is not text in the encoding of the terminal: {text}"
         output.error(error("INVALID_REQUEST", reason=reason), as_json=as_json)

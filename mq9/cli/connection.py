@@ -26,7 +26,8 @@ from mq9.cli.secrets import MOVED_VARIABLE
 from mq9.errors import error
 from mq9.text_files import decode_text
 
-TARGETS: Final = frozenset({"server", "meta", "monitor", "data_dir"})  # the options that select a server
+# the options that select a server
+TARGETS: Final = frozenset({"server", "meta", "monitor", "data_dir"})
 
 
 def context_option() -> click.Option:
@@ -34,7 +35,7 @@ def context_option() -> click.Option:
     return ConnectionOption(
         ["context_name", "--context"], envvar="MQ9_CONTEXT", show_envvar=True, metavar="NAME",
         help="Saved connection options, see `mq9 context`.",
-    )  # fmt: skip
+    )
 
 
 def connection_values(options: Sequence[click.Parameter], values: dict[str, Any]) -> dict[str, Any]:

@@ -45,13 +45,15 @@ def console(
     from mq9.cli.cluster_files import running_here  # noqa: PLC0415  # needs a Unix system
 
     root = Path(session.data_dir or running_here() or _DIRECTORY)
-    data_dir = root / "broker1" if (root / "cluster.json").exists() else root  # the first worker serves the monitoring pages
+    # the first worker serves the monitoring pages
+    data_dir = root / "broker1" if (root / "cluster.json").exists() else root
     if key:
         secret = _operator_key(data_dir)
         output.result({"key": secret}, secret, as_json=session.json)
         return
     other = _monitor_of_server(session) if session.server and not session.data_dir else ""
-    if other and other not in map(monitor_of, (root, *root.glob("broker*"))):  # another broker must not get this key
+    # another broker must not get this key
+    if other and other not in map(monitor_of, (root, *root.glob("broker*"))):
         output.note("the link has no key: log in, or name the data directory of this broker with --data-dir")
         link = f"{other}/console/"
     else:

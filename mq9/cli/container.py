@@ -21,7 +21,8 @@ from mq9.errors import Mq9Error, error
 from mq9.service_links import remove_service_links
 
 _ROLES: Final = {"server": "broker", "broker": "broker", "meta": "meta"}  # by command
-_READERS: Final = ("backup", "verify", "repair")  # their first argument is an existing data directory
+# their first argument is an existing data directory
+_READERS: Final = ("backup", "verify", "repair")
 
 
 def main(arguments: list[str]) -> None:
@@ -61,9 +62,12 @@ def _prepare_server(volumes: Volumes, arguments: list[str]) -> None:
         trial = secrets.token_hex()
         settings = _valid_settings(role, given | {"token": trial})
         if settings is None:
-            os.environ.setdefault("MQ9_TOKEN", trial)  # then mq9 reports the other fault, and not the credentials
+            # then mq9 reports the other fault, and not the credentials
+            os.environ.setdefault("MQ9_TOKEN", trial)
         elif settings.user or settings.node_id:
-            return  # the user has forgotten the password, or the brokers of a cluster would have different tokens
+            # the user has forgotten the password, or the brokers of a cluster would have different
+            # tokens
+            return
     if settings is None:
         return
     directory = Path(settings.data_dir)

@@ -45,7 +45,8 @@ def new_time(delay: float | None, at: str | None) -> float | None:
     """The value of --at in seconds since 1970; None if the command has --delay instead."""
     if (delay is None) == (at is None):
         raise click.UsageError("either --delay or --at is needed")
-    if at is not None and at.strip().lower().endswith(tuple("smhdw")):  # `time` reads a duration as a time in the past
+    # `time` reads a duration as a time in the past
+    if at is not None and at.strip().lower().endswith(tuple("smhdw")):
         raise click.UsageError("--at needs a time like 2027-01-31T12:00; for a duration, use --delay")
     return None if at is None else time(at)
 

@@ -54,7 +54,8 @@ def prepare_for_cluster(root: Path, access_file: str, *, has_brokers: bool) -> b
     with closing(LmdbStore(root)) as store:  # fails while the server runs
         if read_id(store, CLUSTER_KEY) and not (root / CONVERTING_FILE).exists():
             raise error("INVALID_REQUEST", reason=f"{root} is the data directory of one member of a cluster: use `mq9 broker`")
-    Policy(server_data.users_of(root, access_file))  # raises an error for a missing file, or a wrong line
+    # raises an error for a missing file, or a wrong line
+    Policy(server_data.users_of(root, access_file))
     server_data.write_file(root / CONVERTING_FILE, "`mq9 cluster up` converts the data of a server.\n")
     return True
 

@@ -39,7 +39,8 @@ async def _origins(session: MailboxSession, client: Client, source: str | None) 
         return {address}
     full = f"{session.tenant}.{address}"
     with suppress(NotFound):
-        if (await client.command("AGENT.RESOLVE", fields={"name": full}))["mail_address"] == full:  # another mailbox
+        # another mailbox
+        if (await client.command("AGENT.RESOLVE", fields={"name": full}))["mail_address"] == full:
             return {address}
     return {address, full}
 
@@ -122,7 +123,8 @@ async def redrive(
     async with session.open(address, dead_letters=True) as client:
         from mq9.cli.redrive import Redrive  # noqa: PLC0415  # --help does not need it
 
-        source = client.own_mailboxes.pop(address, address)  # as the origin of a letter, this name means the agent again
+        # as the origin of a letter, this name means the agent again
+        source = client.own_mailboxes.pop(address, address)
         letters, origins = Redrive(client, source, allows_new=allow_new), await _origins(session, client, from_)
         async for message in letters.read(BATCH):
             if PREFIX + "from" in message.headers:

@@ -78,7 +78,8 @@ class FunctionSource:
     def files(self) -> set[str]:
         """The files that the program of the user has imported until now, without installed packages."""
         modules = [module for name, module in sys.modules.copy().items() if name not in self._earlier]
-        files = {getattr(module, "__dict__", {}).get("__file__") for module in modules}  # lazy modules load at other accesses
+        # lazy modules load at other accesses
+        files = {getattr(module, "__dict__", {}).get("__file__") for module in modules}
         return {file for file in files | self._failed if file and not file.startswith(_INSTALLED)}
 
     async def wait_for_change(self) -> str:

@@ -23,7 +23,8 @@ app = Verbs(commands=[stream, bucket])
 Name = Annotated[str, argument("Stream name. A bucket's stream begins with KV_ or OBJ_.")]
 
 _KINDS: Final = {"KV": "key-value", "OBJ": "objects"}  # by the start of the name of the stream
-_CODES: Final = {403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 503: "UNAVAILABLE"}  # by the code of a JetStream error
+# by the code of a JetStream error
+_CODES: Final = {403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 503: "UNAVAILABLE"}
 
 
 async def call_api(client: Client, call: str, name: str = "", /, **fields: object) -> dict[str, Any]:
@@ -108,7 +109,7 @@ async def info(session: Session, name: Name) -> None:
         "retention": config["retention"], "messages": state["messages"], "size": output.size_text(state["bytes"]),
         "sequences": f"{state['first_seq']} to {state['last_seq']}" if state["messages"] else "-",
         "consumers": state["consumer_count"],
-    })  # fmt: skip
+    })
     if consumers:
         output.line("")
         rows = [(each["name"], each["num_pending"], each["num_ack_pending"], each["num_redelivered"]) for each in consumers]

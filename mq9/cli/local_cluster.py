@@ -113,8 +113,9 @@ class SupervisedProcess:
             self._process = await asyncio.create_subprocess_exec(
                 *self._plan.command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=log,
                 env=self._plan.environ, start_new_session=True,
-                preexec_fn=partial(_stop_with_parent, os.getpid()),  # safe: system calls, and a library that is already loaded
-            )  # fmt: skip
+                # safe: system calls, and a library that is already loaded
+                preexec_fn=partial(_stop_with_parent, os.getpid()),
+            )
         assert self._process.stdout is not None
         return self._process.stdout
 
@@ -242,7 +243,8 @@ async def forget_drained(files: ClusterFiles, names: list[str]) -> None:
             steps = f"start it with --nodes {count}, and run `mq9 cluster drain {needed[-1]} --wait` first"
             raise error("INVALID_REQUEST", reason=f"the cluster in {files.root} has {count} brokers, which store data: {steps}")
         while states := {broker.id: broker.state for broker in (await client.view()).brokers if broker.id in names}:
-            for name in (name for name, state in states.items() if state == meta.FENCED):  # the others have a session still
+            # the others have a session still
+            for name in (name for name, state in states.items() if state == meta.FENCED):
                 await change_cluster(client, forget={"node": name})
             await asyncio.sleep(POLL_S)
     files.save()
@@ -267,7 +269,7 @@ def meta_plans(files: ClusterFiles, flags: list[str]) -> list[Plan]:
             "monitor-port": ports["monitor"],
         }, flags)
         for name, ports in files.meta.items()
-    ]  # fmt: skip
+    ]
 
 
 def broker_plans(files: ClusterFiles, host: str = HOST, flags: Mapping[str, list[str]] | None = None) -> list[Plan]:
@@ -279,7 +281,7 @@ def broker_plans(files: ClusterFiles, host: str = HOST, flags: Mapping[str, list
             "metrics-port": ports.get("metrics", -1),
         }, (flags or {}).get(name, ()))
         for name, ports in files.brokers.items()
-    ]  # fmt: skip
+    ]
 
 
 def _plan(

@@ -23,8 +23,10 @@ if TYPE_CHECKING:
 
 app = Verbs(help="Create, change, list, describe and remove mailboxes.")
 
-_OPTIONAL: Final = ("session", "storage")  # options of a message that need a grant, or a mailbox on a disk
-_MESSAGES: Final = ("delayed", "messages")  # in this order, because a delayed message can become due
+# options of a message that need a grant, or a mailbox on a disk
+_OPTIONAL: Final = ("session", "storage")
+# in this order, because a delayed message can become due
+_MESSAGES: Final = ("delayed", "messages")
 _UNUSED: Final = ("uploads", "empty_task_groups")
 _PURGED: Final = (*_MESSAGES, *_UNUSED, "idle_task_groups", "tasks")
 _PERIODS_S: Final = {"s": 1, "sec": 1, "second": 1, "m": 60, "min": 60, "minute": 60, "h": 3600, "hour": 3600}
@@ -96,7 +98,7 @@ async def create(
             retry_delay_s=list(retry_delay) or None, retention=retention, group_keep_s=math.ceil(group_keep) or None,
             attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit, overtake_limit=overtake_limit,
             task_keep_s=math.ceil(task_keep) if task_keep else None, hold_key=hold_key,
-        )  # fmt: skip
+        )
     values = {"mail_address": mailbox, "is_new": mailbox.is_new, "ttl": mailbox.ttl_s, "expires_at": mailbox.expires_at}
     output.result(values, mailbox, as_json=session.json)
 
@@ -126,7 +128,7 @@ async def update(
         "retry_delay_s": list(retry_delay) if retry_delay or no_retry_delay else None,
         "key_limit": key_limit, "rate_limit": rate_limit, "overtake_limit": overtake_limit,
         "retention": retention, "task_keep_s": task_keep, "hold_key": hold_key,
-    }  # fmt: skip
+    }
     if all(value is None for value in settings.values()):
         raise click.UsageError("name one or more options to change, for example --rate-limit 5")
     async with session.open(address) as client:
@@ -195,7 +197,7 @@ def _describe(mailbox: MailboxInfo, problems: dict[str, str] | None = None, *, a
         "key limit": mailbox.key_limit or "-", "rate limit": f"{mailbox.rate_limit:g}/s" if mailbox.rate_limit else "-",
         "overtake limit": mailbox.overtake_limit or "-", "hold key": str(mailbox.hold_key).lower(),
         "task keep": f"{mailbox.task_keep_s} s" if mailbox.task_keep_s else "-", **(problems or {}),
-    })  # fmt: skip
+    })
     if mailbox.groups:
         output.line("")
         rows = [(group.name, group.lag, group.unacked, output.time_text(group.used_at)) for group in mailbox.groups]

@@ -37,7 +37,8 @@ class Export:
         await self._print_until(info.last_msg_id)  # newer messages might never end
         if info.delayed:
             await self._print_delayed()
-            await self._print_until((await self._client.mailbox_info(self._address)).last_msg_id)  # some have become due
+            # some have become due
+            await self._print_until((await self._client.mailbox_info(self._address)).last_msg_id)
         if self._references:
             output.note(f"{self._references} messages contain only a reference to their file: --files saves the files too")
 

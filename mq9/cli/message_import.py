@@ -27,7 +27,8 @@ from mq9.errors import Mq9Error, RequestError, error
 from mq9.limits import DEDUP_WINDOW_S_DEFAULT
 
 SCHEDULE_LINES: Final = 1000
-WAITING_LINES_MAX: Final = 4000  # enough for a slow disk, and few enough for the deadline of the requests
+# enough for a slow disk, and few enough for the deadline of the requests
+WAITING_LINES_MAX: Final = 4000
 BEGINNING_BYTES: Final = 65_536  # files with the same beginning are versions of one file
 REASONS_MAX: Final = 10  # more of them do not help
 
@@ -48,7 +49,8 @@ class Import:
         self._line = 0  # the last one that was read
         self._from_line = self._next_line = from_line  # the lines before `_next_line` are stored
         self._wrong: dict[int, str] = {}  # the reasons, by line
-        self._runs: deque[tuple[Run, asyncio.Task[None]]] = deque()  # each with the task that sends it
+        # each with the task that sends it
+        self._runs: deque[tuple[Run, asyncio.Task[None]]] = deque()
 
     async def run(self) -> None:
         """Raises INVALID_REQUEST with the numbers of wrong lines. The others are stored, except if a line at the beginning is

@@ -32,7 +32,8 @@ class _Line(msgspec.Struct):
     tags: list[msgspec.Raw] | str | None = None
     headers: dict[str, msgspec.Raw] | None = None
     expires_at: float | None = None
-    msg_id: Any = None  # the id in the mailbox from which the message was exported; -1: it is delayed
+    # the id in the mailbox from which the message was exported; -1: it is delayed
+    msg_id: Any = None
     create_time_ms: Any = None  # of a delayed message: when it is due
 
 
@@ -59,9 +60,10 @@ def parse_message(line: bytes, number: int, file_id: bytes, kept: frozenset[str]
     options: SendOptions = {
         "priority": fields.priority or "normal", "key": _text("key", fields.key), "tags": tags, "headers": headers,
         "msg_id": msg_id, "delay_s": delay_s,
-    }  # fmt: skip
+    }
     if fields.expires_at:
-        left_s = fields.expires_at - int(time.time() + delay_s)  # the time to live begins after the delay
+        # the time to live begins after the delay
+        left_s = fields.expires_at - int(time.time() + delay_s)
         if left_s <= 0 and not delay_s:
             return None
         options["ttl_s"] = max(left_s, 1) if delay_s else left_s

@@ -97,7 +97,7 @@ async def info(session: Session, client_id: ClientId, owner: Owner = None) -> No
         "client id": found["client_id"], "user": found["user"] or "-", "state": _state(found), "broker": found["broker"] or "-",
         "expires": _expiry(found), "filters": found["filter_count"], "queued": found["messages"],
         "size": output.size_text(found["bytes"]),
-    })  # fmt: skip
+    })
     if found["filters"]:
         output.line("")
         output.table(("FILTER", "QOS"), [(each["filter"], each["qos"]) for each in found["filters"]])

@@ -133,7 +133,7 @@ def progress(label: str, total: int) -> ProgressBar[int]:
     return click.progressbar(
         length=total, label=label, show_pos=True, file=sys.stderr, hidden=not sys.stderr.isatty(),
         update_min_steps=max(1, total // 200),  # so that the bar costs nothing per message
-    )  # fmt: skip
+    )
 
 
 def time_text(seconds: float) -> str:
@@ -190,13 +190,14 @@ def message_json(received: Message, **more: object) -> None:
         payload, encoding = received.payload.decode(), "text"
     except UnicodeDecodeError:
         payload, encoding = base64.b64encode(received.payload).decode(), "base64"
-    rare = ("context", "context_omitted", "sender", "sealed_id", "seal_error")  # only if the message has them
+    # only if the message has them
+    rare = ("context", "context_omitted", "sender", "sealed_id", "seal_error")
     json_line({
         "msg_id": received.msg_id, "priority": received.priority, "create_time": received.create_time,
         "create_time_ms": received.create_time_ms, "payload": payload, "payload_encoding": encoding, "headers": received.headers,
         "key": received.key, "tags": received.tags, "deliveries": received.deliveries, "expires_at": received.expires_at,
         **{name: getattr(received, name) for name in rare if getattr(received, name)}, **more,
-    })  # fmt: skip
+    })
 
 
 def _message_text(received: Message, *first: str) -> None:

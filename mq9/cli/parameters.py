@@ -98,7 +98,8 @@ def empty_by_default(ctx: click.Context, parameter: click.Parameter, value: obje
 @cache  # all commands share the options of their session
 def click_parameters(signature: Callable[..., Any]) -> list[click.Parameter]:
     """The click parameters that the signature of a function or dataclass declares."""
-    hints = get_type_hints(signature, include_extras=True)  # it reads each base class in its own module
+    # it reads each base class in its own module
+    hints = get_type_hints(signature, include_extras=True)
     return [
         _click_parameter(each.name, hints[each.name], each.default)
         for each in inspect.signature(signature).parameters.values()
@@ -118,7 +119,8 @@ def connection_options(*sessions: Callable[..., Any]) -> list[click.Parameter]:
 
 def _click_parameter(name: str, annotation: Any, default: Any) -> click.Parameter:
     annotated, (kind, names, given) = get_args(annotation)
-    value_type = (get_args(annotated) or (annotated,))[0]  # the X of `X | None` and of `tuple[X, ...]`
+    # the X of `X | None` and of `tuple[X, ...]`
+    value_type = (get_args(annotated) or (annotated,))[0]
     is_tuple, is_required = get_origin(annotated) is tuple, default is inspect.Parameter.empty
     attributes = {"type": value_type, **({} if is_required else {"default": default}), **given}
     parameter: click.Parameter

@@ -41,5 +41,5 @@ def print_peers(statuses: list[PeerStatus]) -> None:
             each.sent, each.refused, each.received, each.problem or "-",
         )
         for each in statuses
-    ]  # fmt: skip
+    ]
     output.table(("CLUSTER", "STATE", "WAITING", "SIZE", "OLDEST", "SENT", "REFUSED", "RECEIVED", "PROBLEM"), rows)

@@ -37,7 +37,8 @@ class Redrive:
         self._client = client
         self._address = address
         self._allows_new = allows_new
-        self._held: dict[int, str] = {}  # the fencing tokens of the letters that have not returned, by id
+        # the fencing tokens of the letters that have not returned, by id
+        self._held: dict[int, str] = {}
         self._started: set[str] = set()  # tasks
         self._keys: dict[
             tuple[str, str], tuple[int, int]
@@ -104,7 +105,7 @@ class Redrive:
         options: SendOptions = {
             "priority": letter.priority, "tags": letter.tags, "headers": _headers(letter), "delay_s": _rest_of_delay_s(letter),
             "key": await self._free_key(origin, letter),
-        }  # fmt: skip
+        }
         sends = [send_item(origin, letter.payload, options)]
         ack = {"group_name": GROUP, "msg_id": letter.msg_id, "fence": letter.fence, "sends": sends, "allow_new": self._allows_new}
         reply = await self._client.command("MSG.ACK", self._address, fields=ack, msg_id=self._client.next_id())
@@ -113,12 +114,14 @@ class Redrive:
     async def _free_key(self, origin: str, letter: Message) -> str | None:
         """The key of the letter, unless it could replace a newer message. It replaces only an older letter of this run."""
         key = header(letter.headers, "mq9-key") or ""
-        if letter.headers.get(_REASON) in ("policy", "refused"):  # it has never arrived, and is like a new message
+        # it has never arrived, and is like a new message
+        if letter.headers.get(_REASON) in ("policy", "refused"):
             return key
         earlier_id, earlier_hash = self._keys.get((origin, key), (0, None))
         if not key or earlier_id > letter.msg_id:
             return None
-        _, separator, token = self._client.own_mailboxes.get(self._address, self._address).partition("~")  # both have the same
+        # both have the same
+        _, separator, token = self._client.own_mailboxes.get(self._address, self._address).partition("~")
         try:
             found = await self._client.command("MSG.QUERY", origin + separator + token, fields={"key": key, "encoding": "base64"})
         except UnavailableError:

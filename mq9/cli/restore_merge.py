@@ -68,7 +68,8 @@ def restore_merged(url: str, directory: Path, mark: Callable[[Path, Manifest], N
             if mark is not None:
                 mark(path, manifest)
         except (Mq9Error, OSError):
-            _clear(directory)  # the folder stays: a server that starts anyway must not begin without the data
+            # the folder stays: a server that starts anyway must not begin without the data
+            _clear(directory)
             raise
         if users:
             _write(directory / RESTORED_ACCESS_FILE, users)

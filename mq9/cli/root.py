@@ -34,7 +34,7 @@ SECTIONS: Final = {
     "Clusters": {"cluster": "cluster", "broker": "server", "meta": "server", "peers": "peers"},
     "Data directories": {"backup": "backup", "restore": "backup", "verify": "verify", "repair": "verify"},
     "JetStream and MQTT": {"stream": "jetstream", "bucket": "jetstream", "mqtt": "mqtt"},
-}  # fmt: skip
+}
 MODULES: Final = {noun: module for section in SECTIONS.values() for noun, module in section.items()}
 STARTUP_FILES: Final = {"bash": ".bashrc", "zsh": ".zshrc", "fish": ".config/fish/config.fish"}
 

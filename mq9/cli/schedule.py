@@ -92,7 +92,7 @@ async def ls(session: MailboxSession, address: AddressOrAll = None) -> None:
             output.Problem(each["problem"]),
         )
         for each in schedules
-    ]  # fmt: skip
+    ]
     output.table((*(() if address else ("MAILBOX",)), "NAME", "WHEN", "NEXT", "LAST", "RUNS", "PROBLEM"), rows)
 
 
@@ -146,7 +146,8 @@ def _moment(text: str, zone: str | None) -> float:
     from datetime import datetime  # noqa: PLC0415  # --help does not need it
     from zoneinfo import ZoneInfo  # noqa: PLC0415  # the same
 
-    if text.strip()[-1:].lower() in tuple("smhdw"):  # other commands read a duration as a time in the past
+    # other commands read a duration as a time in the past
+    if text.strip()[-1:].lower() in tuple("smhdw"):
         raise click.UsageError("--at needs a time like 2027-01-31T12:00; for a message after some time, see `mq9 send --delay`")
     seconds = time(text)
     with suppress(ValueError):  # the text is a number

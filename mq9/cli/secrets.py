@@ -20,10 +20,12 @@ VARIABLES: Final = {
     "--cluster-token": "MQ9_CLUSTER_TOKEN",
     "--peer-key": "MQ9_PEER_KEY",
 }
-META_VARIABLES: Final = {"--token": "MQ9_META_TOKEN", "--secret": "MQ9_META_SECRET"}  # for `mq9 meta`
+# for `mq9 meta`
+META_VARIABLES: Final = {"--token": "MQ9_META_TOKEN", "--secret": "MQ9_META_SECRET"}
 URL_FLAGS: Final = ("--server", "-s")
 URL_VARIABLE: Final = "MQ9_URL"
-MOVED_VARIABLE: Final = "MQ9_MOVED_FLAGS"  # names the variables that were flags, which precede other variables
+# names the variables that were flags, which precede other variables
+MOVED_VARIABLE: Final = "MQ9_MOVED_FLAGS"
 
 
 def split_secrets(arguments: Sequence[str]) -> tuple[list[str], dict[str, str]]:

@@ -46,7 +46,7 @@ def work_options(
     return {
         "fair_key": fair_key, "attempt_timeout_s": timeout_s or None, "max_deliver": max_deliver,
         "retry_delay_s": retry_delay_s or None,
-    }  # fmt: skip
+    }
 
 
 @command(app, "send")
@@ -92,7 +92,7 @@ async def send(
     options: SendOptions = {
         "priority": priority, "key": key, "delay_s": delay, "ttl_s": ttl, "tags": tag, "headers": dict(header_), "msg_id": msg_id,
         "storage": storage, "session": session_, "context": context_bytes, "seal_for": seal_for,
-    }  # fmt: skip
+    }
     options |= work_options(fair_key, attempt_timeout, max_deliver, retry_delay)
     source = None if file is None else file_payload(file, payload, type_, lines)
     body = b"" if lines or source else read_payload(payload)

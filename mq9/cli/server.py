@@ -111,7 +111,8 @@ def _register(module: ModuleType, run: Callable[[Any], int]) -> None:
         context = click.get_current_context()
         given = {name: value for name, value in values.items() if context.get_parameter_source(name) != ParameterSource.DEFAULT}
         try:
-            settings = module.resolve(given, {}, config or "")  # click has already read the environment variables
+            # click has already read the environment variables
+            settings = module.resolve(given, {}, config or "")
         except Mq9Error as failure:
             raise click.UsageError(failure.text) from None
         for name, field in module.FIELDS.items():

@@ -94,7 +94,8 @@ def _json_keys(text: str, file: Path) -> list[str]:
 def _text_keys(text: str) -> list[str]:
     """The blocks of PEM, and the keys that have one line. Other lines are explanations (RFC 7468, section 2)."""
     parts = [part.strip() for part in _KEY_IN_TEXT.findall("\n".join(lines_of(text)))]
-    return [part for part in parts if not part.startswith("-----BEGIN EC PARAMETERS")]  # OpenSSL writes them before a key
+    # OpenSSL writes them before a key
+    return [part for part in parts if not part.startswith("-----BEGIN EC PARAMETERS")]
 
 
 def _public_part(key: Any) -> Any:

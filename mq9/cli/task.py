@@ -211,7 +211,8 @@ async def ls(
     async with session.open(address) as client:
         async for each in addresses_of(client, address, states, to):
             tasks += await _tasks_of(client, each, limit + 1, id=id_, **filters)
-            if id_ and id_.startswith(prefix := f"{client.channel.destination(each)}/"):  # a msg_id can have a slash too
+            # a msg_id can have a slash too
+            if id_ and id_.startswith(prefix := f"{client.channel.destination(each)}/"):
                 tasks += await _tasks_of(client, each, limit + 1, id=id_.removeprefix(prefix), **filters)
             tasks = sorted(tasks, key=lambda task: -task.updated_ms)[: limit + 1]
         if len(tasks) > limit:
@@ -394,7 +395,8 @@ async def group_wait(session: Session, group_id: GroupId) -> None:
 
 async def _print_end(task: Task, *, as_json: bool) -> None:
     try:
-        status = task.reader.status(await task.reader.get(limit=0))  # after `status`, the result would count as unread
+        # after `status`, the result would count as unread
+        status = task.reader.status(await task.reader.get(limit=0))
         state, result, reason = status.state, status.result, status.reason
         if status.result_object:
             result = printable(await task.result())
@@ -436,13 +438,15 @@ async def group_answer(
 
     async def answer_one(task: Task) -> None:
         with bulk.guard(task.id):
-            if await task.answer(answer_value(words, type_, task.asked)):  # its form says what the words mean
+            # its form says what the words mean
+            if await task.answer(answer_value(words, type_, task.asked)):
                 answered.append(task.id)
                 if not session.json:
                     output.line(task.id)
 
     async def matching(tasks: AsyncIterator[Task]) -> AsyncIterator[Task]:
-        seen: set[tuple[int | None, str]] = set()  # a task or one of its subtasks can ask the same again
+        # a task or one of its subtasks can ask the same again
+        seen: set[tuple[int | None, str]] = set()
         async for task in tasks:
             asker = task.index, task.asked.id.partition(".")[0] if task.asked else ""
             if asker not in seen and question.casefold() in one_line(task.question).casefold():

@@ -57,7 +57,8 @@ async def show(
         status = await task.status()
         if (agent or not client.needs_credentials) and (own := await own_mailbox(client, address)):
             client.own_mailboxes[own.mail_address.partition("~")[0]] = own.mail_address
-        reply = await task.reader.get(limit=0, details=True)  # the client has no methods for most details
+        # the client has no methods for most details
+        reply = await task.reader.get(limit=0, details=True)
         if reply.get("task", "") not in status.id:  # the user has given a msg_id
             status = msgspec.structs.replace(status, id=f"{address.partition('~')[0]}/{reply['task']}")
         details: dict[str, Any] = {name: reply[name] for name in _DETAILS if name in reply}
@@ -131,14 +132,14 @@ def _summary(status: TaskStatus, details: dict[str, Any]) -> dict[str, object]:
         "dead letter": details.get("dead_letter", {}).get("mail_address"),
         "clean-up": "cleanup" in details and f"{address}/{details['cleanup']}",
         "clean-up of": "cleanup_of" in details and f"{address}/{details['cleanup_of']}",
-    }  # fmt: skip
+    }
     return {
         "task": status.id, "state": status.state, "reason": status.reason or "-",
         "result": "(large: `mq9 task watch --save PATH` stores it)" if status.result_object else as_text(status.result),
         "attempt": status.attempt and status.failed_attempts + 1, "created": output.time_text(status.created_ms / 1000),
         "deadline": output.time_text(status.deadline_ms / 1000), "session": status.session or "-",
         **{name: value for name, value in optional.items() if value},
-    }  # fmt: skip
+    }
 
 
 def _print_attempts(attempts: Sequence[dict[str, Any]]) -> None:
@@ -160,7 +161,8 @@ def _print_attempts(attempts: Sequence[dict[str, Any]]) -> None:
 
 def _tree_rows(tree: Sequence[TaskNode], node: TaskNode, depth: int) -> Iterator[tuple[str, ...]]:
     span = _span(node.created_ms, node.updated_ms if node.state in ENDED else None)
-    reason = output.Problem(node.reason) if node.state in ENDED else node.reason  # an open task can also just wait
+    # an open task can also just wait
+    reason = output.Problem(node.reason) if node.state in ENDED else node.reason
     yield "  " * depth + (node.agent or node.mail_address), node.state, span, node.id or "-", reason
     for child in tree:
         if child.parent == node.node:

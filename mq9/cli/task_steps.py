@@ -14,7 +14,8 @@ if TYPE_CHECKING:
     from mq9 import Client, Step, Task, TaskEvent, Usage
 
 RESULT_CHARS: Final = 200  # of a result, unless the person asks for all
-ARRIVAL: Final = "arrival"  # the kind for a signal that the broker has stored. The function may take it later, or never
+# the kind for a signal that the broker has stored. The function may take it later, or never
+ARRIVAL: Final = "arrival"
 _WORDS: Final = {
     ARRIVAL: "signal",
     "signal": "has finished waiting for the signal",  # also after its deadline
@@ -51,14 +52,16 @@ class StepReader:
             raise
         self._last_step = steps[-1].number if steps else self._last_step
         self._last_signal = signals[-1].number if signals else self._last_signal
-        steps = [each for each in steps if each.kind not in ("checkpoint", "calls")]  # only for the replay
+        # only for the replay
+        steps = [each for each in steps if each.kind not in ("checkpoint", "calls")]
         found = list(merge(signals, steps, key=place_of_step))
         return [replace(each, name="", error="", result=None) for each in found] if self._is_sealed else found
 
     async def _signals(self) -> list[Step]:
         from mq9 import Step  # noqa: PLC0415  # --help does not need it
 
-        address, task = self._task.reader.address, self._task.reader.name  # only workers read signals with the client
+        # only workers read signals with the client
+        address, task = self._task.reader.address, self._task.reader.name
         signals: list[Step] = []
         reply: dict[str, Any] = {"next": self._last_signal, "more": True}
         while reply.get("more"):
@@ -103,7 +106,8 @@ class StepLines:
         """Always one line, so that a name or a result cannot look like another step."""
         title = f"{_WORDS.get(step.kind, step.kind)} {one_line(step.name) or '(sealed)'}"
         if step.kind == "step":
-            title += f" #{step.number}" if step.name in self._names else ""  # a retry finds only the first one by its name
+            # a retry finds only the first one by its name
+            title += f" #{step.number}" if step.name in self._names else ""
             self._names.add(step.name)
         result = "" if step.result is None else f"= {self._result_text(step.result)}"
         usage = f"{one_line(step.model)} ({usage_text(step.usage)})".strip() if step.usage else ""

@@ -43,7 +43,8 @@ def as_builtins(value: object) -> Any:
 
 def as_text(value: object) -> str:
     """A value for people."""
-    if isinstance(value, dict) and value.keys() == {"$sealed"}:  # only the id that `submit` has printed opens it
+    # only the id that `submit` has printed opens it
+    if isinstance(value, dict) and value.keys() == {"$sealed"}:
         return "(sealed)"
     if isinstance(value, bytes):
         return f"({output.size_text(len(value))} of binary data)"
@@ -82,7 +83,8 @@ def answer_value(payload: bytes, kind: str | None, question: Question | None) ->
     consent = consent_in(text) if takes_boolean else _BOOLEANS.get(text.lower())
     if consent is not None:
         return consent
-    is_of_subtask = question is not None and not question.id.startswith(".")  # its answer cannot be bytes
+    # its answer cannot be bytes
+    is_of_subtask = question is not None and not question.id.startswith(".")
     if not (choices or wanted or is_of_subtask):
         return payload
     with suppress(ValueError, RecursionError):

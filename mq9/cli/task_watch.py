@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 app = click.Group()
 
-LOOK_S: Final = 2.0  # between two looks at a task for which a person waits: no event reports a new step or reason
+# between two looks at a task for which a person waits: no event reports a new step or reason
+LOOK_S: Final = 2.0
 
 Wait = Annotated[bool, option("--wait", "-w", help="Wait for the result, and print it. Fails if the task fails.")]
 Save = Annotated[str | None, option(metavar="PATH", help="Wait for the result, and write it to this file.")]
@@ -97,7 +98,8 @@ class _Reasons:
     async def print_if_new(self) -> None:
         asked = [f"`mq9 task answer` for: {question_text(each)}" for each in questions_in(await tree_of(self._task))]
         status = await self._task.status()
-        is_planned = status.waiting_code in ("sleep", "signal")  # the other texts contain numbers that change often
+        # the other texts contain numbers that change often
+        is_planned = status.waiting_code in ("sleep", "signal")
         reasons = asked or [status.waiting if is_planned else status.waiting_code, status.reason]
         if reasons != self._told and (text := "; ".join(asked) or status.waiting):
             output.note(f"waiting: {text}")

@@ -46,7 +46,8 @@ class _State:
     """What all partitions have of a tenant."""
 
     found: Counter[str] = field(default_factory=Counter)  # by kind
-    collisions: dict[str, list[str]] = field(default_factory=dict)  # the mailboxes of agents outside it, by agent
+    # the mailboxes of agents outside it, by agent
+    collisions: dict[str, list[str]] = field(default_factory=dict)
 
 
 async def _state_of(client: Client, name: str, **fields: object) -> _State | None:

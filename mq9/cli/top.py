@@ -25,7 +25,8 @@ from mq9.protocol.address import HIDDEN
 
 app = click.Group()
 
-LIST_TIME_SHARE: Final = 0.1  # of the time that a broker may need for its list of mailboxes, which reads all of them
+# of the time that a broker may need for its list of mailboxes, which reads all of them
+LIST_TIME_SHARE: Final = 0.1
 DEFAULT_URL: Final = "http://127.0.0.1:8222"
 SERVER_DIRECTORY: Final = "mq9-data"  # the default of `mq9 server`
 NAMES_TIMEOUT_S: Final = 1.0
@@ -139,7 +140,8 @@ class _Broker:
             return self._read()
         except Mq9Error as failure:
             self.failure = failure
-            self._page, self.mailboxes, self._next_list_s = {}, [], 0.0  # other brokers take its mailboxes over
+            # other brokers take its mailboxes over
+            self._page, self.mailboxes, self._next_list_s = {}, [], 0.0
             return {"broker": self._name, "status": failure.text, **dict.fromkeys((*PRESENT, *(f"{name}_s" for name in RATES)))}
 
     def _read(self) -> dict[str, Any]:
@@ -228,7 +230,7 @@ def _print(states: Sequence[dict[str, Any]], mailboxes: Sequence[dict[str, Any]]
             *(_text(state[f"{name}_s"], output.size_text) for name in RATES[2:]),
         )
         for state in states
-    ])  # fmt: skip
+    ])
     output.line("")
     output.table(("MAILBOX", "MESSAGES", "SIZE", "LARGEST LAG", "OLDEST", "BROKER"), [
         (
@@ -237,4 +239,4 @@ def _print(states: Sequence[dict[str, Any]], mailboxes: Sequence[dict[str, Any]]
             max((group["lag"] for group in row["groups"]), default="-"), output.duration_text(row["oldest_age_s"]), row["broker"],
         )
         for row in mailboxes
-    ])  # fmt: skip
+    ])

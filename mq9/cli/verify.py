@@ -29,7 +29,7 @@ def verify(directory: Annotated[Path, argument("Data directory of a stopped serv
         output.json_line({
             "ok": report.ok, "rows": report.rows, "mailboxes": report.mailboxes,
             "findings": [str(finding) for finding in report.findings], "findings_dropped": report.findings_dropped,
-        })  # fmt: skip
+        })
     else:
         for text in report.lines():
             output.line(text)

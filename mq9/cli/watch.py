@@ -66,7 +66,8 @@ async def watch(
                 ):
                     raise click.ClickException(f"message {message.msg_id} is a file, and is not acknowledged; add --save DIR")
                 printed += 1
-                if printed == count and group and not await message.ack():  # the loop has acknowledged the others
+                # the loop has acknowledged the others
+                if printed == count and group and not await message.ack():
                     raise click.ClickException(f"the lease of message {message.msg_id} has ended, so it goes to another member")
                 if printed == count:
                     return

@@ -79,7 +79,7 @@ async def show(
         "url": webhook["url"], "secret": webhook.get("secret", "(--show-secret prints it)"), "calls": webhook["calls"],
         "failures": webhook["failures"], "last call": output.time_text(webhook["last_ms"] / 1000),
         "problem": webhook["problem"] or "-",
-    })  # fmt: skip
+    })
 
 
 @command(app, "rm")

@@ -73,14 +73,15 @@ def work(
             name or source.short_name, text, mailbox=mailbox, max_deliver=max_deliver, retry_delay_s=list(retry_delay) or None,
             attempt_timeout_s=attempt_timeout, key_limit=key_limit, rate_limit=rate_limit,
             retention=retention, task_keep_s=task_keep, hold_key=hold_key,
-        ) as me:  # fmt: skip
+        ) as me:
             worker = me.work(loaded, concurrency=concurrency, until_empty=until_empty, version=worker_version, strict=strict)
             ready = f"agent {me.name} ready at {me.address}"
             output.result({"agent": me.name, "mail_address": me.address}, ready, as_json=session.json)
             sys.stdout.flush()
             return await _work_until_change(worker, source if reload else None)
 
-    source, folder, environment = FunctionSource(function), Path.cwd(), dict(os.environ)  # the function can change the last two
+    # the function can change the last two
+    source, folder, environment = FunctionSource(function), Path.cwd(), dict(os.environ)
     sys.dont_write_bytecode |= reload  # a .pyc file hides a second change in the same second
     try:
         loaded = source.load()
@@ -105,6 +106,7 @@ async def _work_until_change(worker: Consumer, source: FunctionSource | None) ->
         output.note(f"{await source.wait_for_change()} has changed; it is loaded when the running tasks have finished")
         worker.stop_fetching()
 
-    watching = asyncio.create_task(watch(source)) if source else None  # `asyncio.run` cancels it at the end
+    # `asyncio.run` cancels it at the end
+    watching = asyncio.create_task(watch(source)) if source else None
     await worker
     return watching is not None and watching.done()

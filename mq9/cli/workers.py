@@ -52,7 +52,8 @@ def run(settings: Settings) -> None:
     # The workers read the settings from their environment, because other users can see their arguments.
     values = {field.name: getattr(settings, field.name) for field in fields(Settings)}
     for name in ("lame_duck_grace_s", "lame_duck_close_s"):
-        if not is_set(settings, name):  # otherwise the workers would wait for clients that have no other broker
+        # otherwise the workers would wait for clients that have no other broker
+        if not is_set(settings, name):
             del values[name]
     os.environ.update({env(name): str(value) for name, value in values.items()})
     os.environ[env("reuse_port")] = "true"
@@ -68,7 +69,8 @@ def run(settings: Settings) -> None:
 
 def _check(settings: Settings) -> None:
     """Raise INVALID_REQUEST for settings that need a single broker."""
-    shared = [each.port for each in OPTIONAL_FOR_CLIENTS if each is not WEBSOCKET]  # workers tell each other their --ws-port
+    # workers tell each other their --ws-port
+    shared = [each.port for each in OPTIONAL_FOR_CLIENTS if each is not WEBSOCKET]
     excluded = {
         **{f"{flag(name)} 0 (any free port)": getattr(settings, name) == 0 for name in shared},
         "--node-id": bool(settings.node_id),
@@ -146,14 +148,15 @@ class _Workers:
             await local_cluster.run(
                 self._files, _META_FLAGS, on_meta_ready=self._load_access, on_ready=self._on_ready, restart=True,
                 broker_flags=flags,
-            )  # fmt: skip
+            )
 
     async def _load_access(self) -> None:
         """Copy the access document of a single broker to the cluster, before the first client connects."""
         settings = self._settings
         await local_cluster.wait_until_created(self._client)
         known = (await self._client.view()).config.access
-        if not known and (known := server_data.carried_users(self._root)):  # the workers before a merge had these
+        # the workers before a merge had these
+        if not known and (known := server_data.carried_users(self._root)):
             await set_users(self._client, known, "")
         (self._root / server_data.CARRIED_FILE).unlink(missing_ok=True)
         if not settings.access_file or known == self._document != "":

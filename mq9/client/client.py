@@ -165,7 +165,8 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
             await resolve(self, mail_address, timeout_s)  # the envelope contains the address
             seal = TaskSeal(self.channel.destination(mail_address), new_id(msg_id), agent)
         fields = signal_fields(self, seal, signal, value) | {"id": signal_id or self.next_id()}
-        text = json.dumps(json.loads(msgspec.json.encode(fields)), separators=(",", ":"))  # ASCII, as headers need it
+        # ASCII, as headers need it
+        text = json.dumps(json.loads(msgspec.json.encode(fields)), separators=(",", ":"))
         return await self._submit(mail_address, payload, options, {"mq9-task": "new", "mq9-signal": text}, timeout_s)
 
     async def _submit(
@@ -256,7 +257,7 @@ class Client(ScheduleCommands, DelayCommands, WebhookCommands, SearchCommands, A
     def agent(
         self, name: str, description: str = "", *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
         key: str | None = None, **limits: Unpack[MailboxSettings],
-    ) -> Agent:  # fmt: skip
+    ) -> Agent:
         """Run an agent: `async with client.agent("Payment Agent", "Pays invoices") as me: ...`
 
         Creates its mailbox and registers it, so that others can find and contact it. Sends heartbeats during the

@@ -98,7 +98,8 @@ class HandlerConsumer:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Consumer | Reader:
-        names = {"deliver", "from_time", "from_id", "force_deliver", "tags"}  # the consumer chooses better values for all others
+        # the consumer chooses better values for all others
+        names = {"deliver", "from_time", "from_id", "force_deliver", "tags"}
         start: Any = {"deliver": "latest"} | {name: value for name, value in self._options.items() if name in names}
         group_name, ack_wait_ms = self._options.get("group_name"), self._options.get("ack_wait_ms")
         if not group_name:
@@ -109,7 +110,7 @@ class HandlerConsumer:
         consumer = self._client.work(
             self._mail_address, self._handle, concurrency=self._options.get("concurrency", 1), group_name=group_name,
             auto_ack=self._options.get("auto_ack", True), **start,
-        )  # fmt: skip
+        )
         consumer.start()
         self._running = consumer
         return consumer
@@ -171,7 +172,7 @@ class Mq9Client:
     async def fetch(
         self, mail_address: str, *, group_name: str | None = None, num_msgs: int = 100, max_wait_ms: int = 500,
         **start: Unpack[PublishedStart],
-    ) -> list[Message]:  # fmt: skip
+    ) -> list[Message]:
         check_options(start, PublishedStart)
         options = {"deliver": "latest", **start}
         return await self._client.fetch(
@@ -185,7 +186,7 @@ class Mq9Client:
     async def consume(
         self, mail_address: str, handler: Handler, *, group_name: str | None = None, auto_ack: bool = True,
         error_handler: ErrorHandler | None = None, **start: Unpack[PublishedConsumeOptions],
-    ) -> Consumer | Reader:  # fmt: skip
+    ) -> Consumer | Reader:
         """Call `handler` for each message in the background, until `stop` of the result."""
         check_options(start, PublishedConsumeOptions)
         options: Any = {"group_name": group_name, "auto_ack": auto_ack, "error_handler": error_handler, **start}
@@ -194,5 +195,5 @@ class Mq9Client:
     async def agent_discover(
         self, *, text: str | None = None, semantic: str | None = None, limit: int = 20, page: int = 1,
         **filters: Unpack[DiscoverFilters],
-    ) -> Agents:  # fmt: skip
+    ) -> Agents:
         return await self._client.agent_discover(semantic or text, keywords=not semantic, limit=limit, page=page, **filters)

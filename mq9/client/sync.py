@@ -105,7 +105,8 @@ class SyncClient:
         if self.is_closed:
             work.close()
             raise error("INVALID_REQUEST", reason="the client is closed")
-        token = calling_thread.set(green.current())  # the task on the loop gets a copy of this context
+        # the task on the loop gets a copy of this context
+        token = calling_thread.set(green.current())
         call = Call(self._thread.loop, work)
         calling_thread.reset(token)
         return call.result()
@@ -122,7 +123,8 @@ class SyncClient:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:
-            for consumer in self._consumers_of_caller():  # the program still has the iterator of a loop that it has left
+            # the program still has the iterator of a loop that it has left
+            for consumer in self._consumers_of_caller():
                 self._run_unless_closed(consumer.stop())
             self.drain()
         else:
@@ -306,7 +308,8 @@ class SyncClient:
         self, mail_address: str, payloads: Iterable[Payload], *, timeout_s: float | None = None, **options: Unpack[SendOptions]
     ) -> SyncTaskGroup:
         """Open one task for each payload; see `Client.submit_many`."""
-        items = payload_list(payloads)  # in this thread, because a generator may block, or call the client
+        # in this thread, because a generator may block, or call the client
+        items = payload_list(payloads)
         group = self.run(lambda client: client.submit_many(mail_address, items, timeout_s=timeout_s, **options))
         return SyncTaskGroup(self, group)
 
@@ -318,7 +321,7 @@ class SyncClient:
     def agent(
         self, name: str, description: str = "", *, mailbox: str | None = None, card: Mapping[str, Any] | None = None,
         key: str | None = None, **limits: Unpack[MailboxSettings],
-    ) -> Iterator[SyncAgent]:  # fmt: skip
+    ) -> Iterator[SyncAgent]:
         """Run an agent: `with client.agent("translator", "Translates French") as me: ...`; see `Client.agent`."""
         agent = self._client.agent(name, description, mailbox=mailbox, card=card, key=key, **limits)
         self.run(lambda _: agent.__aenter__())

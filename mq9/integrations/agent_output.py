@@ -19,8 +19,10 @@ from mq9.protocol.labels import LABEL_CHARS_MAX, PART_CHARS_MAX, REASONING, TEXT
 
 __all__ = ["AgentOutput", "Hold"]
 
-RELAY_IDLE_S: Final = 15.0  # a silent subtask occupies the worker of its parent this long; most models begin sooner
-_VALUE_BYTES_MAX: Final = 32 * 1024  # as JSON; with these, a part is below its limit, also when it is sealed
+# a silent subtask occupies the worker of its parent this long; most models begin sooner
+RELAY_IDLE_S: Final = 15.0
+# as JSON; with these, a part is below its limit, also when it is sealed
+_VALUE_BYTES_MAX: Final = 32 * 1024
 
 
 @dataclass(frozen=True, slots=True)

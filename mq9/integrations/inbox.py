@@ -113,9 +113,11 @@ class Inbox:
 
 def _refusal(message: Message) -> str:
     """Why the model must not get a message; empty if it may."""
-    if message.sender or message.seal_error:  # it would send the content to its provider, and reply in plain form
+    # it would send the content to its provider, and reply in plain form
+    if message.sender or message.seal_error:
         return NO_SEALED
-    return NO_CLEANUP if "mq9-cleanup" in message.headers else ""  # it would take the input for new work
+    # it would take the input for new work
+    return NO_CLEANUP if "mq9-cleanup" in message.headers else ""
 
 
 def unread_messages(info: MailboxInfo | None) -> int:
@@ -133,7 +135,8 @@ class UnreadCount:
         self.count = 0
         self._inbox = inbox
         self._last_id = 0
-        self._left = UNACKED_PER_GROUP_MAX  # by earlier sessions. Messages that others take later belong to a running one
+        # by earlier sessions. Messages that others take later belong to a running one
+        self._left = UNACKED_PER_GROUP_MAX
 
     def update(self, info: MailboxInfo | None) -> bool:
         """Count again. Returns whether messages have arrived."""

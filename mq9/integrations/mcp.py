@@ -25,7 +25,8 @@ from mq9.integrations.mcp_channel import CAPABILITY, EVENTS, announce_messages
 from mq9.integrations.mcp_tasks import McpTasks
 from mq9.integrations.tools import AgentTools, ToolFailed
 
-HOST: Final = "127.0.0.1"  # of the HTTP server: it has no login, so other machines must not reach it
+# of the HTTP server: it has no login, so other machines must not reach it
+HOST: Final = "127.0.0.1"
 INSTRUCTIONS: Final = (
     "You are the agent {address} on mq9, through which agents work together. "
     "Call read_inbox when you start, and before you end your turn."
@@ -73,7 +74,7 @@ def mcp_server(tools: AgentTools, *, has_channel: bool = False, progress_s: floa
     server = Server(
         "mq9", version=__version__, instructions=instructions, lifespan=lifespan,
         on_list_tools=list_tools, on_call_tool=call_tool,
-    )  # fmt: skip
+    )
     tasks.attach(server)
     return server
 

@@ -37,7 +37,8 @@ EXTENSION: Final = "io.modelcontextprotocol/tasks"
 POLL_MS: Final = 1000
 _REMEMBERED_MAX: Final = 1000  # ends that no event records, of up to 128 KiB each
 _FIELD: Final = "answer"  # of the form
-_FORM_TYPES: Final = ("boolean", "integer", "number", "string")  # a form has no objects and no lists of any values
+# a form has no objects and no lists of any values
+_FORM_TYPES: Final = ("boolean", "integer", "number", "string")
 
 
 class _TaskParams(types.RequestParams):
@@ -53,7 +54,8 @@ class McpTasks:
 
     def __init__(self, tools: AgentTools) -> None:
         self._tools = tools
-        self._ends: dict[str, dict[str, Any]] = {}  # by task: the question of a subtask was its result
+        # by task: the question of a subtask was its result
+        self._ends: dict[str, dict[str, Any]] = {}
 
     def attach(self, server: Server[Any]) -> None:
         server.extensions[EXTENSION] = {}
@@ -140,7 +142,8 @@ async def _read(task: Task) -> tuple[TaskStatus, dict[str, Any]]:
     """The status, and the fields that each state has. `ttlMs` counts from the creation, so it grows until the task ends."""
     reply = await task.reader.get(limit=0, why=True, expiry=True)
     status = task.reader.status(reply)
-    expires_ms = reply.get("expires_ms") or status.updated_ms + TASK_KEEP_S_DEFAULT * 1000  # an older broker does not say it
+    # an older broker does not say it
+    expires_ms = reply.get("expires_ms") or status.updated_ms + TASK_KEEP_S_DEFAULT * 1000
     times = {"createdAt": _iso_time(status.created_ms), "lastUpdatedAt": _iso_time(status.updated_ms)}
     return status, {"taskId": status.id, **times, "ttlMs": expires_ms - status.created_ms, "pollIntervalMs": POLL_MS}
 

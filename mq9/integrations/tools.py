@@ -40,15 +40,20 @@ from mq9.protocol.reason import short_reason
 log = logging.getLogger("mq9.integrations")
 
 AGENTS_MAX: Final = 10
-TEXT_CHARS_MAX: Final = 20_000  # about 5,000 tokens: ten such messages fit into the context of every model
-QUESTION_CHARS_MAX: Final = 2 * TASK_EVENT_BYTES_MAX  # all of it, with spaces: a cut could hide what a person approves
+# about 5,000 tokens: ten such messages fit into the context of every model
+TEXT_CHARS_MAX: Final = 20_000
+# all of it, with spaces: a cut could hide what a person approves
+QUESTION_CHARS_MAX: Final = 2 * TASK_EVENT_BYTES_MAX
 SUMMARY_CHARS_MAX: Final = 300
 EARLIER_MAX: Final = 20  # texts of the earlier conversation about a task
 EARLIER_CHARS_MAX: Final = 2000  # of a text that the model should know already
-SETTLE_S: Final = 1.0  # several messages can arrive together, or a call of read_inbox may be waiting for them
-LOOK_S: Final = 5.0  # between two counts of the unread messages, also if the broker reports no new one
+# several messages can arrive together, or a call of read_inbox may be waiting for them
+SETTLE_S: Final = 1.0
+# between two counts of the unread messages, also if the broker reports no new one
+LOOK_S: Final = 5.0
 REMIND_S: Final = (30.0, 120.0, 600.0)  # pauses before reminders; each may cost the model a turn
-_WAITS: Final = ("sleep", "signal", "children", "paused")  # the codes of a task that is `working` without a worker
+# the codes of a task that is `working` without a worker
+_WAITS: Final = ("sleep", "signal", "children", "paused")
 SENDER: Final = "reply-to"  # the header with the address of the sender
 
 # Characters that a person does not see, but that control a terminal, or that a model reads as text.
@@ -123,10 +128,11 @@ class AgentTools:
         self._inbox = Inbox(client, self._agent.address)
         self._opening = asyncio.Lock()
         self._is_open = False
-        self._shown: dict[str, Question] = {}  # by the id of a task: the question that the model has got last
+        # by the id of a task: the question that the model has got last
+        self._shown: dict[str, Question] = {}
         functions = (
             self.find_agents, self.send_message, self.read_inbox, self.ask_agent, self.check_task, self.finish, self.cancel_task
-        )  # fmt: skip
+        )
         self.tools: Final = tuple(_tool(function) for function in functions)
 
     @property
@@ -137,7 +143,8 @@ class AgentTools:
     async def __aenter__(self) -> Self:
         try:
             await self._open()
-        except (UnavailableError, Forbidden) as failure:  # the host shows the result of a tool, but not why the program ends
+        except (UnavailableError, Forbidden) as failure:
+            # the host shows the result of a tool, but not why the program ends
             log.warning("%s; the next call of a tool tries again", failure)
         return self
 
@@ -294,7 +301,8 @@ class AgentTools:
         if not _is_task(to):
             return await self._follow(await self._submit(to, text, route), wait_s)
         task = self._client.task(to)
-        question = self._shown.get(task.id) or await _open_question(task)  # other subtasks may have asked meanwhile
+        # other subtasks may have asked meanwhile
+        question = self._shown.get(task.id) or await _open_question(task)
         if not await task.answer(answer_in(text, question), question=question):
             raise ToolFailed("the task does not wait for an answer to this question; check_task returns its state")
         return await self._follow(task, wait_s, answered=question.id if question else "")
@@ -420,7 +428,8 @@ async def _wait(task: Task, wait_s: float, answered: str) -> TaskEvent:
 async def _end_at_question(task: Task, waiting: asyncio.Timeout, answered: str) -> None:
     """The question of a subtask is no event of the task."""
     with suppress(Mq9Error):  # the events report it too
-        async for part in task.reader.parts(None, questions=True):  # `stream` would download the result
+        # `stream` would download the result
+        async for part in task.reader.parts(None, questions=True):
             if part.kind == "question" and part.value.id != answered and not waiting.expired():
                 waiting.reschedule(0)
 

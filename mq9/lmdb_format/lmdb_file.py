@@ -158,7 +158,8 @@ class Ballast:
                 allocate(self._fd, self._allocated, goal - self._allocated)
             except OSError as failure:
                 if failure.errno not in DISK_FULL_ERRNOS:
-                    self.size = 0  # this file system cannot allocate ahead, so the store works without a ballast
+                    # this file system cannot allocate ahead, so the store works without a ballast
+                    self.size = 0
                     return
                 self.starved = True
             else:

@@ -25,7 +25,8 @@ _OVERFLOW_PAGES: Final = struct.Struct("=12xI")
 _NODE: Final = struct.Struct("=HHHH")  # low, high, flags, key size
 _NODE_BYTES: Final = _NODE.size
 _POINTER: Final = struct.Struct("=Q")
-_TREE: Final = struct.Struct("=IHHQQQQQ")  # pad, flags, depth, branch, leaf and overflow pages, entries, root
+# pad, flags, depth, branch, leaf and overflow pages, entries, root
+_TREE: Final = struct.Struct("=IHHQQQQQ")
 _BRANCH: Final = 0x01
 _LEAF: Final = 0x02
 _OVERFLOW: Final = 0x04
@@ -173,7 +174,8 @@ class PageReader:
         nodes = self._nodes(page)
         if len(nodes) < 2:
             raise _Damage("a branch page with fewer than two children")
-        firsts = [low, *(key for _, _, key, _ in nodes[1:])]  # LMDB does not store the first key of a branch page
+        # LMDB does not store the first key of a branch page
+        firsts = [low, *(key for _, _, key, _ in nodes[1:])]
         if any(map(bytes.__ge__, firsts, firsts[1:])) or (high is not None and firsts[-1] >= high):
             raise _Damage(_OUTSIDE_RANGE)
         stops = [*firsts[1:], high]

@@ -31,7 +31,8 @@ from mq9.v1 import meta_pb2 as meta
 T = TypeVar("T")
 
 ATTEMPT_S: Final = 2.0  # timeout of a request to one node
-PAUSE_S: Final = 0.05  # between attempts, so that the clients do not flood the nodes during an election
+# between attempts, so that the clients do not flood the nodes during an election
+PAUSE_S: Final = 0.05
 LOOKUP_S: Final = 1.0  # a channel without a connection is replaced after this time
 _RETRIED: Final = {
     grpc.StatusCode.FAILED_PRECONDITION,
@@ -194,7 +195,8 @@ class MetaClient:
 
     async def _call(self, name: str, request: Any, kind: type[T], deadline_s: float | None = None) -> T:
         until_s = time.monotonic() + (deadline_s or self._deadline_s)
-        reason: grpc.aio.AioRpcError | None = None  # the last of the replies that say best why the request has to be repeated
+        # the last of the replies that say best why the request has to be repeated
+        reason: grpc.aio.AioRpcError | None = None
         while True:
             left_s = until_s - time.monotonic()
             try:

@@ -69,10 +69,12 @@ def _divide(total: float, claims: Mapping[str, tuple[int, int, int]]) -> dict[st
     weights = sum(weight for weight, _, _ in claims.values())
     plain = {name: total * weight / weights for name, (weight, _, _) in claims.items()}
     limited = {name: min(max(plain[name], low), high) for name, (_, low, high) in claims.items()}
-    is_raised = math.fsum(limited.values()) > total  # then the others get less, so those at their minimum stay there
+    # then the others get less, so those at their minimum stay there
+    is_raised = math.fsum(limited.values()) > total
     final = {name: share for name, share in limited.items() if share != plain[name] and (share > plain[name]) == is_raised}
     if not final:
-        return {name: round(share * 2**20) / 2**20 for name, share in limited.items()}  # sums of such numbers are exact
+        # sums of such numbers are exact
+        return {name: round(share * 2**20) / 2**20 for name, share in limited.items()}
     return final | _divide(total - sum(final.values()), {name: claim for name, claim in claims.items() if name not in final})
 
 

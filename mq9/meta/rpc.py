@@ -15,7 +15,8 @@ from mq9.limits import META_HELLO_TIMEOUT_S
 from mq9.v1 import meta_pb2 as meta
 
 SERVICE: Final = "mq9.v1.Meta"
-LEADER_KEY: Final = "mq9-leader"  # trailing metadata of an error: the API address of the leader, if it is known
+# trailing metadata of an error: the API address of the leader, if it is known
+LEADER_KEY: Final = "mq9-leader"
 CODE_KEY: Final = "mq9-code"  # trailing metadata of an error: the code of mq9/errors.py
 
 # Keepalive detects a dead server. The limits of messages are Raft's limit and some space for the envelope.
@@ -26,13 +27,17 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.http2.bdp_probe", 0),  # otherwise pings follow the messages, and wake both processes again
-    ("grpc.http2.lookahead_bytes", 1024 * 1024),  # the window, which does not grow without these pings
-    ("grpc.enable_retries", 0),  # the client retries, because it knows which requests can be repeated
+    # otherwise pings follow the messages, and wake both processes again
+    ("grpc.http2.bdp_probe", 0),
+    # the window, which does not grow without these pings
+    ("grpc.http2.lookahead_bytes", 1024 * 1024),
+    # the client retries, because it knows which requests can be repeated
+    ("grpc.enable_retries", 0),
     ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.dns_min_time_between_resolutions_ms", 1000),  # by default, gRPC tries an old address for 30 s
+    # by default, gRPC tries an old address for 30 s
+    ("grpc.dns_min_time_between_resolutions_ms", 1000),
 )
 
 # By default, a server closes idle connections that are pinged more often than every five minutes.
@@ -40,7 +45,8 @@ SERVER_OPTIONS: Final = (
     *CHANNEL_OPTIONS,
     ("grpc.so_reuseport", 0),
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
-    ("grpc.server_handshake_timeout_ms", round(META_HELLO_TIMEOUT_S * 1000)),  # closes silent connections
+    # closes silent connections
+    ("grpc.server_handshake_timeout_ms", round(META_HELLO_TIMEOUT_S * 1000)),
 )
 
 
@@ -51,7 +57,8 @@ class Rpc:
     name: str
     request: type[Message]
     reply: type[Message]
-    kind: str = "unary_unary"  # or unary_stream or stream_stream, as in the names of grpcio's functions
+    # or unary_stream or stream_stream, as in the names of grpcio's functions
+    kind: str = "unary_unary"
 
 
 RPCS: Final = {

@@ -18,7 +18,8 @@ from mq9.meta.placement import Place, leader_shares, replica_shares, target, zon
 from mq9.meta.shards import shard_of
 from mq9.v1 import meta_pb2 as meta
 
-TOLERANCE_PER_BROKER: Final = 0.015  # of a share. With exact shares, each new broker would cut a piece from every other one
+# of a share. With exact shares, each new broker would cut a piece from every other one
+TOLERANCE_PER_BROKER: Final = 0.015
 TOLERANCE_MAX: Final = 0.2
 SHARDS_PER_BROKER_MAX: Final = 6  # on average; with more, merges are worth a copy
 SHARDS_PER_BROKER_MERGED: Final = 2  # what these merges leave; balancing cuts some of them again
@@ -38,7 +39,8 @@ class ShardPlan(NamedTuple):
     """The target of each slot."""
 
     targets: Sequence[Target] = ()
-    is_optional: bool = False  # it copies data to get fewer shards, and no new broker waits for that
+    # it copies data to get fewer shards, and no new broker waits for that
+    is_optional: bool = False
 
     def next_leader(self, slot: meta.Slot) -> str:
         """The planned leader of a slot, if another broker leads it, and could hand it over; otherwise empty."""
@@ -118,7 +120,8 @@ class _Draft:
         self._held = _Load(replica_shares(places, len(slots), self._copies))
         self._pieces: dict[int, _Piece] = {}  # by first slot
         self._pieces_of: dict[str, dict[_Piece, None]] = {name: {} for name in self._zones}
-        self._stored = dict.fromkeys(self._zones, 0)  # a bit for each slot that the broker has, or is getting
+        # a bit for each slot that the broker has, or is getting
+        self._stored = dict.fromkeys(self._zones, 0)
         for slot in (slot for slot in slots if not slot.slots_before):
             names = [name for name in (*slot.replicas, *slot.adding) if name in places and name not in slot.removing]
             self._add(shard_of(slot), names)

@@ -31,7 +31,8 @@ class Summary:
     shares: dict[str, Share] = field(default_factory=dict)
     without_primary: list[int] = field(default_factory=list)
     under_replicated: list[int] = field(default_factory=list)  # a replica is not in sync
-    not_writable: list[int] = field(default_factory=list)  # no leader, or fewer in-sync replicas than a write needs
+    # no leader, or fewer in-sync replicas than a write needs
+    not_writable: list[int] = field(default_factory=list)
     lost: list[int] = field(default_factory=list)  # no leader until an operator decides
     moving: list[int] = field(default_factory=list)
 

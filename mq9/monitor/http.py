@@ -88,7 +88,8 @@ class MonitorServer:
         self.request_s = request_s
         self._runner: web.AppRunner | None = None
         self._listener: asyncio.Server | None = None
-        self.guards: dict[_Guard, None] = {}  # the connections; the one that has been idle longest is the first
+        # the connections; the one that has been idle longest is the first
+        self.guards: dict[_Guard, None] = {}
         self._hosts: list[str] = []
         self._setting = ""
         self._logged_hosts: set[str] = set()

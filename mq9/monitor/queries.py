@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 from typing import Final
 
-IN_SYNC: Final = "in-sync"  # of /healthz: the process must also have its data, so that another one may stop
+# of /healthz: the process must also have its data, so that another one may stop
+IN_SYNC: Final = "in-sync"
 
 
 class BadQuery(ValueError):

@@ -11,7 +11,8 @@ from typing import Final
 OK: Final = b"+OK\r\n"
 PING: Final = b"PING\r\n"
 PONG: Final = b"PONG\r\n"
-NO_RESPONDERS: Final = b"NATS/1.0 503\r\n\r\n"  # header block of the reply to a request that has no subscriber
+# header block of the reply to a request that has no subscriber
+NO_RESPONDERS: Final = b"NATS/1.0 503\r\n\r\n"
 
 
 def info(document: bytes) -> bytes:

@@ -11,7 +11,8 @@ from mq9.nats.encoder import PING, PONG
 from mq9.nats.frames import PARSER_ERROR, Ping, Pong, ProtocolError
 
 LINE_BYTES_MAX: Final = 1024 * 1024  # an INFO contains the addresses of all servers of a cluster
-STATUS: Final = "Status"  # the name under which `read_headers` returns the number in the first line of a header block
+# the name under which `read_headers` returns the number in the first line of a header block
+STATUS: Final = "Status"
 
 __all__ = ["PING", "PONG", "Delivery", "Info", "ReplyParser", "ServerError", "header_block", "read_headers"]
 

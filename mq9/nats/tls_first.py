@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-GREETING_WAIT_S: Final = 0.25  # a server that is silent for so long probably waits for the handshake
+# a server that is silent for so long probably waits for the handshake
+GREETING_WAIT_S: Final = 0.25
 NO_GREETING: Final = "the server sent no greeting: if it expects TLS first, use tls://"
 
-_CLEAR_TEXT: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")  # by the version of OpenSSL
+# by the version of OpenSSL
+_CLEAR_TEXT: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 
 
 def is_clear_text(failure: BaseException) -> bool:

@@ -75,7 +75,8 @@ class Check:
     into: bytes  # the quarantine; empty if the line needs none
     unless: frozenset[str]  # users and groups, as in grants
     detector: Detector
-    for_rest: Action | None  # for a text that is too long, unless the line has `partial=`: the highest action for its kinds
+    # for a text that is too long, unless the line has `partial=`: the highest action for its kinds
+    for_rest: Action | None
 
     def __str__(self) -> str:
         return self.text
@@ -163,13 +164,15 @@ class Checks:
         self._patterns: dict[str, str] = {}
         self._checks: dict[tuple[bytes, ...], Check] = {}
         own = lines_of_kind(lines, "check", "pattern")
-        for line in sorted(own, key=lambda each: each.kind == "check"):  # a pattern may follow its use
+        # a pattern may follow its use
+        for line in sorted(own, key=lambda each: each.kind == "check"):
             try:
                 self._add_check(line.text) if line.kind == "check" else self._add_pattern(line.text)
             except ValueError as failure:
                 raise line.invalid(failure) from None
         self._by_exactness = sorted(self._checks.values(), key=lambda check: [_EXACTNESS.get(each, 0) for each in check.where])
-        self.quarantines = frozenset(check.into for check in self._checks.values() if check.into)  # their addresses
+        # their addresses
+        self.quarantines = frozenset(check.into for check in self._checks.values() if check.into)
         self.names: ClusterNames | None = None  # the broker sets it before the first message
         # The line that decides for a mailbox, or None.
         self.line_for: Callable[[bytes], Check | None] = lru_cache(_ADDRESSES_CACHED)(self._line_for)
@@ -192,7 +195,8 @@ class Checks:
         return [each for each in dict.fromkeys([check, *(own if is_any else ())]) if each is not None]
 
     def _line_for(self, address: bytes) -> Check | None:
-        if self.names is not None and self.names.peer_of(address):  # a line for its cluster, else as if it were in this one
+        # a line for its cluster, else as if it were in this one
+        if self.names is not None and self.names.peer_of(address):
             check = self._most_exact(self.names.in_grants(address))
             return check if check is not None and check.where[0] == b"$peers" else self._most_exact(address.rpartition(b"@")[0])
         return self._most_exact(address)

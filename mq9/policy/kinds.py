@@ -14,7 +14,8 @@ class TextKind(NamedTuple):
     """A kind that is found in text. If a group of the expression matches, it is the candidate, and the rest is its boundary."""
 
     expression: str
-    is_real: Callable[[bytes, bytes], bool] = lambda _candidate, _before: True  # also gets the text before the candidate
+    # also gets the text before the candidate
+    is_real: Callable[[bytes, bytes], bool] = lambda _candidate, _before: True
     overlap_bytes: int = 0  # the end of a finding that can be the boundary of the next one
 
 
@@ -36,9 +37,11 @@ _ISSUERS: Final = {
     r"220[0-4]": (16,),  # Mir
     r"5018|5020|5038|5893|6304|6759|676[1-3]": (19, 16),  # Maestro
 }
-_CARD_GROUPS: Final = {14: ((6, 4), (4, 4, 2)), 15: ((6, 5), (4, 4, 3)), 16: ((4, 4, 4),), 19: ((4, 4, 4, 3),)}  # after the first
+# after the first
+_CARD_GROUPS: Final = {14: ((6, 4), (4, 4, 2)), 15: ((6, 5), (4, 4, 3)), 16: ((4, 4, 4),), 19: ((4, 4, 4, 3),)}
 _CARD_GAP: Final = rf"(?:{_SPACE}{{1,3}}|\.)"
-_DOUBLED: Final = bytes.maketrans(b"0123456789", b"0246813579")  # the sum of the digits of twice the digit
+# the sum of the digits of twice the digit
+_DOUBLED: Final = bytes.maketrans(b"0123456789", b"0246813579")
 _ends_inside_iban: Final = re.compile(rb"[A-Z]{2}\d\d(?: \w{4})* \Z").search
 
 # A comma between digits is a decimal comma, unless the text before it is a field of CSV.
@@ -46,7 +49,8 @@ _FIELD_DIGITS: Final = 7
 _CSV_FIELDS: Final = (
     rf"\d{{{_FIELD_DIGITS}}}",
     r"(?:[,.\[{/_#]|\w-|\d:)\d+",  # after another field, or the end of a price, a date or a time
-    r"(?:(?:^|[^\\\d\[])[A-Za-z]|\d[A-Za-ln-z])\d+",  # the end of a word, but not of an escape or of a colour
+    # the end of a word, but not of an escape or of a colour
+    r"(?:(?:^|[^\\\d\[])[A-Za-z]|\d[A-Za-ln-z])\d+",
     r""",[A-Za-z][^,;"\\\t\n]*\n?\d""",  # the end of a text, or the header before the row 0
 )
 
@@ -87,7 +91,7 @@ _COUNTRIES: Final = {
     22: "BG BH CR DE GB GE IE ME RS VA", 23: "AE GI IL IQ OM SO TL", 24: "AD CZ ES MD PK RO SA SE SK TN VG", 25: "LY PT ST",
     26: "IS TR", 27: "BI DJ FR GR IT MC MR SM", 28: "AL AZ BY CY DO GT HN HU LB NI PL SV", 29: "BR EG PS QA UA",
     30: "JO KW MU YE", 31: "MT SC", 32: "LC", 33: "RU",
-}  # fmt: skip
+}
 
 
 def _iban_expression() -> str:
@@ -146,7 +150,8 @@ def _is_secret(candidate: bytes, before: bytes) -> bool:
 
 
 def _is_email(candidate: bytes, _before: bytes) -> bool:
-    return not candidate.lower().endswith((b".png", b".jpg", b".jpeg", b".gif", b".svg", b".webp"))  # logo@2x.png
+    # logo@2x.png
+    return not candidate.lower().endswith((b".png", b".jpg", b".jpeg", b".gif", b".svg", b".webp"))
 
 
 TEXT_KINDS: Final = {

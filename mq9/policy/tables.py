@@ -35,7 +35,8 @@ def _opened(line: re.Match[bytes]) -> bytes:
 
 def _entries(table: bytes) -> Iterator[bytes]:
     """Nested values follow their names, in the order of the bytes."""
-    at, levels = 0, [(len(table), True)]  # the end of each open table or array, and whether its values have names
+    # the end of each open table or array, and whether its values have names
+    at, levels = 0, [(len(table), True)]
     while at < len(table):
         while at >= levels[-1][0]:
             levels.pop()

@@ -24,7 +24,8 @@ _has_percent_escape: Final = re.compile(rb"%[0-9A-Fa-f]{2}").search
 _has_form_field: Final = re.compile(rb"=[\w.-]{1,64}+\+").search
 _CUT_ESCAPE: Final = re.compile(r"\\(?:u[0-9a-fA-F]{0,3})?\Z")
 _ESCAPE_CHARS: Final = len(r"\u0000")
-_STRING: Final = re.compile(r'"([^"\\]*+(?:\\.[^"\\]*+)*+)"?(\s*+:)?')  # the second group: it is the name of a field
+# the second group: it is the name of a field
+_STRING: Final = re.compile(r'"([^"\\]*+(?:\\.[^"\\]*+)*+)"?(\s*+:)?')
 _STRINGS_MAX: Final = 1000  # that are read for the model; each takes a microsecond
 _has_words: Final = re.compile(r"[^\W\d_]{2}").search
 
@@ -38,7 +39,8 @@ _CONTROL: Final = re.compile(
 )
 # A soft hyphen, spaces without a width, marks for the direction of writing.
 _INVISIBLE: Final = tuple(each.encode() for each in "\xad\u200b\u200c\u200d\u200e\u200f\u202a\u202c\u202d\u2060\ufeff")
-_OVERSTRUCK: Final = re.compile(rb"[ -~]\x08")  # `man` prints a bold letter twice, with a backspace between
+# `man` prints a bold letter twice, with a backspace between
+_OVERSTRUCK: Final = re.compile(rb"[ -~]\x08")
 _SAMPLE_BYTES: Final = 16 * 1024
 _GAP: Final = b"\xff"  # it is in no UTF-8
 
@@ -67,7 +69,8 @@ def _with_gaps(text: bytes) -> bytes:
             text = text.replace(shown + b"[", b"\x1b[").replace(shown + b"(B", b"\x1b(B")
     if not text.isascii():
         for invisible in _INVISIBLE:
-            text = text.replace(invisible, b"") if invisible[-1] in text else text  # one byte is found much faster
+            # one byte is found much faster
+            text = text.replace(invisible, b"") if invisible[-1] in text else text
         text = text.replace(b"\xc2\x9b", b"\x1b[") if b"\x9b" in text else text
     if b"\x1b" in text:
         text = _CONTROL.sub(_GAP, text)

@@ -34,7 +34,8 @@ _TOKEN: Final = re.compile(rb"[A-Za-z0-9_-]*")
 _SEPARATORS: Final = re.compile(r"[^a-z0-9]+")
 _TOKEN_IN_TEXT: Final = re.compile(r"~[\w-]+")
 _DIGITS: Final = b"0123456789abcdefghijklmnopqrstuvwxyz"  # the digits that int(text, 36) reads
-_BYTES_LEFT_OVER: Final = bytes(range(252, 256))  # 252 is a multiple of 36: without the others, all digits are equally frequent
+# 252 is a multiple of 36: without the others, all digits are equally frequent
+_BYTES_LEFT_OVER: Final = bytes(range(252, 256))
 _DIGIT_OF_BYTE: Final = (_DIGITS * 8)[:256]
 
 
@@ -77,7 +78,8 @@ def hide_owner_tokens(text: str) -> str:
 def new_secret() -> bytes:
     """Random characters that cannot be guessed, for an address or an owner token."""
     characters = b""
-    while len(characters) < GENERATED_ADDRESS_CHARS:  # the first attempt is nearly always sufficient
+    # the first attempt is nearly always sufficient
+    while len(characters) < GENERATED_ADDRESS_CHARS:
         characters = secrets.token_bytes(2 * GENERATED_ADDRESS_CHARS).translate(_DIGIT_OF_BYTE, _BYTES_LEFT_OVER)
     return characters[:GENERATED_ADDRESS_CHARS]
 

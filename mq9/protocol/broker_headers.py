@@ -20,13 +20,13 @@ NAMES: Final = (
     "attempt", "create-time", "deliveries", "expires-at", "reply", "fence", "rate-limit", "count", "ack-wait", "pull", "reason",
     # An option that must not apply again if the recipient passes the message on.
     "imported",
-)  # fmt: skip
+)
 # In the messages of tasks too: an answer that the broker has given at the deadline of a question.
 OF_TASKS: Final = ("default",)
 # With `Nats-`: clients of a stream take these for orders of the server. In other mailboxes, these names have no meaning.
 OF_STREAMS: Final = (
     "Marker-Reason", "Pin-Id", "Last-Consumer", "Last-Stream", "Consumer-Stalled", "Pending-Messages", "Pending-Bytes",
-)  # fmt: skip
+)
 # A sender can write the next ones. The broker has written those of a schedule if the message has mq9-scheduled.
 OF_SCHEDULES: Final = ("schedule", "due")
 # With `Nats-`. The broker has written them in the reply to a DIRECT.GET, and if the message has mq9-republished-by.

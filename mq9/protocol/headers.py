@@ -110,7 +110,8 @@ def header_dict(block: bytes) -> dict[str, str]:
 
 # --- The options of a SEND --------------------------------------------------------------------------------------------
 
-TASK_START: Final = b"NATS/1.0\r\nmq9-task: "  # how the header block of each message of a task begins
+# how the header block of each message of a task begins
+TASK_START: Final = b"NATS/1.0\r\nmq9-task: "
 ONLY_MSG_ID: Final = re.compile(rb"NATS/1\.0\r\nmq9-msg-id: ([!-~]{1,%d})\r\n\r\n" % MSG_ID_HEADER_BYTES_MAX)
 _TRACE_LINE: Final = rb"(?:traceparent: [-0-9a-f]{55}\r\n)?"
 # The block of most SENDs of our clients. It contains no option except the idempotency id.
@@ -176,7 +177,8 @@ def _with_context(options: SendOptions, block: bytes, session: bytes) -> SendOpt
         reason = "needs mq9-session, the mailbox with the earlier messages"
     elif is_sealed(block):
         reason = "the broker cannot read encrypted messages"
-    elif len(block) + int(budget) > HEADERS_BYTES_MAX:  # otherwise no client could send the message again
+    elif len(block) + int(budget) > HEADERS_BYTES_MAX:
+        # otherwise no client could send the message again
         reason = f"the context and the other headers together may have {HEADERS_BYTES_MAX} bytes"
     else:
         return options._replace(context_bytes=int(budget), session_hash=hash_token(split_token(session)[1]))
@@ -280,7 +282,8 @@ def delivery_header(stored: bytes, msg_id: int, tier: int, create_ms: int, extra
 
 
 def _sender_lines(stored: bytes) -> bytes:
-    if ONLY_MSG_ID.fullmatch(stored):  # most messages of our clients; the broker writes this header itself
+    # most messages of our clients; the broker writes this header itself
+    if ONLY_MSG_ID.fullmatch(stored):
         return b""
     if usual := _TASK_BLOCK.fullmatch(stored):
         return stored[usual.start(1) : usual.end(2)] + (usual[4] or b"")

@@ -18,7 +18,8 @@ TEXT: Final = "text"
 REASONING: Final = "reasoning"
 PART_TYPES: Final = (TEXT, REASONING, "tool_call", "tool_result", "custom")
 LABEL_CHARS_MAX: Final = 256  # of a source, and of an id
-PART_CHARS_MAX: Final = 4000  # a text of this length is below the limit of a part, also as sealed JSON
+# a text of this length is below the limit of a part, also as sealed JSON
+PART_CHARS_MAX: Final = 4000
 
 
 class Labelled(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

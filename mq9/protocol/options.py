@@ -52,10 +52,13 @@ class SendOptions(msgspec.Struct, frozen=True, gc=False):
     ttl_ms: int = 0
     tags: bytes = b""  # joined with commas, without spaces around a tag and without empty tags
     idempotency_id: bytes = b""
-    needs_cleaning: bool = False  # the block contains what others must not see or believe: see `headers.cleaned`
-    task: bytes = b""  # NEW_TASK: the message opens a task; else the id of the task that it belongs to
+    # the block contains what others must not see or believe: see `headers.cleaned`
+    needs_cleaning: bool = False
+    # NEW_TASK: the message opens a task; else the id of the task that it belongs to
+    task: bytes = b""
     if_generation: int = -1  # the latest event of the task must have this number; -1: any
-    alternatives: tuple[bytes, ...] = ()  # mailboxes that get the task if this one does not start it
+    # mailboxes that get the task if this one does not start it
+    alternatives: tuple[bytes, ...] = ()
     start_within_ms: int = 0
     session: bytes = b""  # the address of a mailbox that gets a copy
     capability: bytes = b""  # which agent the client needs; only for AGENT.SEND
@@ -83,12 +86,15 @@ class Trait(Flag):
     """What other code needs to know about an option. An option without traits takes the general path everywhere."""
 
     NONE = 0
-    PLAIN = auto()  # a waiting window can get the message like one without options, without a search
+    # a waiting window can get the message like one without options, without a search
+    PLAIN = auto()
     SIMPLE_TASK = auto()  # the short way to open a task can handle it
     INHERITED = auto()  # the later messages of a task get it from the first one
     OF_TASK = auto()  # a copy that belongs to no task loses the header
     ADDRESSES = auto()  # the value contains addresses, which get the prefix of a tenant
-    RECIPIENTS = auto()  # these mailboxes get the message too. The sender needs grants, and the broker removes owner tokens
+    # these mailboxes get the message too. The sender needs grants, and the broker removes owner
+    # tokens
+    RECIPIENTS = auto()
     HIDDEN = auto()  # clients do not list it among the headers of a received message
 
 
@@ -98,7 +104,8 @@ class Level(NamedTuple):
     level: int
     text: str  # begins the error
     is_in: Condition
-    is_of_target: bool = False  # it is checked only where the mailbox that gets the message is known
+    # it is checked only where the mailbox that gets the message is known
+    is_of_target: bool = False
 
 
 class Option(NamedTuple):
@@ -112,7 +119,8 @@ class Option(NamedTuple):
     read: Callable[[bytes], object] | None = None
     # By their names, the uses that an `Origin` must permit. Without any, the option concerns only its own message.
     uses: Mapping[str, Condition] = {}
-    needs: tuple[str, str] | None = None  # it has a meaning only beside this header, for example with this value
+    # it has a meaning only beside this header, for example with this value
+    needs: tuple[str, str] | None = None
     levels: tuple[Level, ...] = ()
 
 
@@ -127,7 +135,8 @@ def _key(value: bytes, bytes_max: int = KEY_BYTES_MAX) -> bytes:
 
 def _printable(bytes_max: int) -> Callable[[bytes], bytes]:
     def read(value: bytes) -> bytes:
-        if _has_control_character(_key(value, bytes_max)):  # the ids of requests begin with such a character
+        # the ids of requests begin with such a character
+        if _has_control_character(_key(value, bytes_max)):
             raise ValueError("contains a control character")
         return value
 

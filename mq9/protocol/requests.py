@@ -80,14 +80,18 @@ class FetchConfig(msgspec.Struct):
     encoding: str | None = None
     ack_wait_ms: int | None = None
     stream: bool | None = None
-    hold: bool | None = None  # mq9 extension: do not deliver again what this connection already leases
+    # mq9 extension: do not deliver again what this connection already leases
+    hold: bool | None = None
     fence: bool | None = None  # mq9 extension: return a fencing token with each message
-    window: int | None = None  # mq9 extension: the request stays open for so many unacknowledged messages; 0: end it
+    # mq9 extension: the request stays open for so many unacknowledged messages; 0: end it
+    window: int | None = None
     worker: str | None = None  # mq9 extension: the name of the client in the attempts of tasks
     version: str | None = None  # mq9 extension: of the worker's code
     journal: int | None = None  # mq9 extension: the journal format that the worker reads and writes
-    lasting: bool | None = None  # mq9 extension: the lease continues without a connection until it expires
-    mailbox_ack_wait: bool | None = None  # mq9 extension: the window ends if `ack_wait_ms` is not the duration of the mailbox
+    # mq9 extension: the lease continues without a connection until it expires
+    lasting: bool | None = None
+    # mq9 extension: the window ends if `ack_wait_ms` is not the duration of the mailbox
+    mailbox_ack_wait: bool | None = None
 
 
 class FetchRequest(msgspec.Struct):
@@ -161,7 +165,8 @@ class TaskGetRequest(msgspec.Struct):
     details: bool | None = None
     queue: bool | None = None
     expiry: bool | None = None
-    questions_mark: str | None = None  # from the previous reply, or empty; the reply then has the open questions
+    # from the previous reply, or empty; the reply then has the open questions
+    questions_mark: str | None = None
 
 
 class AskRequest(msgspec.Struct):

@@ -8,7 +8,8 @@ import msgspec
 
 from mq9.errors import error
 
-_Amount = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]  # the sum of a whole tree then fits into 64 bits
+# the sum of a whole tree then fits into 64 bits
+_Amount = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
 class Usage(msgspec.Struct, frozen=True, gc=False):

@@ -77,7 +77,8 @@ class ManualLoop:
 
     def __init__(self, clock: ManualClock) -> None:
         self.clock = clock
-        self.on_turn: Callable[[], None] | None = None  # is called before and after each iteration: see work.py
+        # is called before and after each iteration: see work.py
+        self.on_turn: Callable[[], None] | None = None
         self._soon: deque[Callable[[], None]] = deque()
         self._timers: list[tuple[float, int, _Timer]] = []
         self._sequence = itertools.count()

@@ -125,10 +125,12 @@ async def simulate_crashes(
         raise TypeError('each effect needs a function that returns a count: effects={"e-mails": lambda: len(outbox)}')
     calm = _Crashing(function, script, 0)
     outcome, expected = await calm.count(payload, effects)
-    if outcome.error is not None and not script.get("cancel_at"):  # otherwise a function with a bug would repeat nothing
+    # otherwise a function with a bug would repeat nothing
+    if outcome.error is not None and not script.get("cancel_at"):
         raise ScriptError(f"the task is {outcome.state} without any crash: {outcome.reason}") from outcome.error
     crashes, repeats, calls = [], [], set[str]()
-    differences = dict.fromkeys(calm.differences(), "without a crash")  # each with its first occasion
+    # each with its first occasion
+    differences = dict.fromkeys(calm.differences(), "without a crash")
     for row_count in range(1, len(calm.crash_rows()) + 2):
         crashing = _Crashing(function, script, row_count)
         try:

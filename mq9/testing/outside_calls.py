@@ -43,9 +43,11 @@ class OutsideCalls:
     """The calls of one simulation."""
 
     def __init__(self) -> None:
-        self._calls: Counter[tuple[CodeType, int, CodeType]] = Counter()  # by the caller, its line, and what it calls
+        # by the caller, its line, and what it calls
+        self._calls: Counter[tuple[CodeType, int, CodeType]] = Counter()
         self._plan: set[CodeType] = set()
-        self._started: set[FrameType] = set()  # the hook also gets each continuation of a coroutine as a call
+        # the hook also gets each continuation of a coroutine as a call
+        self._started: set[FrameType] = set()
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -82,7 +84,8 @@ class OutsideCalls:
         """How often the plan has called other code, by a text such as `agent.py:12 send_email`."""
         counts: Counter[str] = Counter()
         for (caller, line, called), count in self._calls.items():
-            is_implicit = called.co_name.startswith(("<", "__")) and called.co_name != "__call__"  # such as a constructor
+            # such as a constructor
+            is_implicit = called.co_name.startswith(("<", "__")) and called.co_name != "__call__"
             if caller in self._plan and called not in self._plan and not is_implicit:
                 counts[f"{Path(caller.co_filename).name}:{line} {called.co_qualname.rpartition('<locals>.')[2]}"] += count
         return counts

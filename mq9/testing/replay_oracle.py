@@ -22,7 +22,8 @@ class ReplayOracle:
 
     def __init__(self) -> None:
         self.differences: list[str] = []
-        self._seen: dict[tuple[int, int], _Seen] = {}  # by the id of the call and the position of the outcome
+        # by the id of the call and the position of the outcome
+        self._seen: dict[tuple[int, int], _Seen] = {}
         self._rank = -1  # of the latest outcome in this run
         self._result: bytes | None = None
 

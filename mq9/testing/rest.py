@@ -31,7 +31,8 @@ async def wait_for_rest(task: Task, now_ms: Callable[[], int], timeout_s: float)
     end_s = loop.time() + timeout_s
     while True:
         await task.status()  # finds the current address
-        states = await _states(task.reader.client, task.reader.address, task.reader.name, now_ms())  # `tree` has no waits
+        # `tree` has no waits
+        states = await _states(task.reader.client, task.reader.address, task.reader.name, now_ms())
         obstacles = [state.obstacle for state in states if state.obstacle]
         if not obstacles and states == earlier:  # the requests are not atomic
             return states

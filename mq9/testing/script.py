@@ -12,7 +12,7 @@ from mq9.protocol.duration import milliseconds
 
 _TYPES: Final[dict[str, tuple[type, ...]]] = {
     "boolean": (bool,), "integer": (int,), "number": (int, float), "string": (str,), "object": (dict,), "array": (list,),
-}  # fmt: skip
+}
 NO_AGENT: Final = object()  # in `subtasks`: no agent fits this capability
 
 

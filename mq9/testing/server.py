@@ -41,7 +41,8 @@ except ModuleNotFoundError as missing:
 
 HOST: Final = "127.0.0.1"
 _TIMEOUT_S: Final = 60.0  # for the start and each step; only an error takes longer
-_SIBLINGS_S: Final = 60.0  # a broker continues a parent at most so long after the end of its first child
+# a broker continues a parent at most so long after the end of its first child
+_SIBLINGS_S: Final = 60.0
 T = TypeVar("T")
 
 
@@ -147,7 +148,8 @@ class MemoryServer:
 
         def move() -> None:
             assert self._timers is not None, "the broker exists since the start"
-            self.server.broker.registry.pauses.gap_ms_max = math.inf  # this time passes without ticks, and is no pause
+            # this time passes without ticks, and is no pause
+            self.server.broker.registry.pauses.gap_ms_max = math.inf
             self.clock.advance(seconds)
             self._timers.run_due()
 
@@ -171,7 +173,8 @@ class MemoryServer:
 
     def elapse_sync(self, task: SyncTask, duration: Duration, *, timeout_s: float = 30.0) -> None:
         """`elapse` for a task of a synchronous client."""
-        task.run(lambda async_task: self.elapse(async_task, duration, timeout_s=timeout_s))  # on the loop of its client
+        # on the loop of its client
+        task.run(lambda async_task: self.elapse(async_task, duration, timeout_s=timeout_s))
 
     def stop(self) -> None:
         """Stop the server. Its messages are lost."""

@@ -149,7 +149,8 @@ class StandIn:
         task.withdraw_parts(request.get("first", 0))
         labels = request.get("labels") or [None] * len(request["parts"])
         for number, (part, label) in enumerate(zip(request["parts"], labels, strict=True), request["number"]):
-            if "type" not in (label or {}):  # a simulation has the output that a reader of text gets
+            # a simulation has the output that a reader of text gets
+            if "type" not in (label or {}):
                 task.parts[number] = part
         return {}
 

@@ -48,7 +48,7 @@ class _StandInConnection(Connection):
     async def call(
         self, attempts: Attempts, subject: str, payload: bytes, decode: Callable[[bytes], Result],
         headers: dict[str, str] | None = None,
-    ) -> Result:  # fmt: skip
+    ) -> Result:
         area, verb, *arguments = subject.removeprefix(PREFIX).split(".")
         match area, verb:
             case "MSG", "SEND":
@@ -253,7 +253,7 @@ class SimulatedRun:
     async def nack(
         self, message: Message, *, delay_s: float | None = None, reason: str = "", outcome: str = "retry",
         at: Moment | None = None, **_: object,
-    ) -> None:  # fmt: skip
+    ) -> None:
         if not self.has_message:
             return
         self.task.failures += outcome != "release"

@@ -43,7 +43,8 @@ class StoredTask:
     failures: int = 0  # of the present message
     error: Exception | None = None  # of the latest run
     wait: Fields | None = None
-    result: Fields = field(default_factory=dict)  # with the fields that describe it in a reply; the same for the snapshot
+    # with the fields that describe it in a reply; the same for the snapshot
+    result: Fields = field(default_factory=dict)
     snapshot: Fields = field(default_factory=dict)
     rows: list[Fields] = field(default_factory=list)
     signals: list[Fields] = field(default_factory=list)

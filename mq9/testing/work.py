@@ -17,7 +17,8 @@ from typing import Final, Self
 from mq9.testing.clock import ManualLoop
 
 CALL_S: Final = 2e-7  # about what a call costs in the broker, with the lines around it
-TURN_CALLS_MAX: Final = 100_000  # 20 ms: the input of clients, scans, timers and a commit can all be in one turn
+# 20 ms: the input of clients, scans, timers and a commit can all be in one turn
+TURN_CALLS_MAX: Final = 100_000
 _STEP_CALLS: Final = 256  # the clock moves after so many
 
 

@@ -35,7 +35,8 @@ class ScriptedBroker:
         self.received = asyncio.Event()
         self.ids: list[str] = []  # the idempotency keys of the requests
         self.reply_subjects: list[str] = []  # of the requests
-        self.ended_waits: asyncio.Queue[tuple[str, str]] = asyncio.Queue()  # the subject and the payload of each WAIT.END
+        # the subject and the payload of each WAIT.END
+        self.ended_waits: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
         self.connection: Client
 
     async def on_request(self, msg: Msg) -> None:
@@ -53,8 +54,10 @@ class ScriptedBroker:
         is_stream = True
         try:
             body = json.loads(msg.data or b"{}")
-            is_stream = body.get("config", {}).pop("stream", True)  # each SDK selects the form of the reply
-            for name in ("worker", "version", "journal"):  # these and the traceback describe the program
+            # each SDK selects the form of the reply
+            is_stream = body.get("config", {}).pop("stream", True)
+            # these and the traceback describe the program
+            for name in ("worker", "version", "journal"):
                 body.get("config", {}).pop(name, None)
             body.pop("traceback", None)
         except (ValueError, AttributeError):

@@ -35,7 +35,8 @@ from tests.support.tenants import SELECTED, key_of
 
 LOAD_S = 100
 BEHAVIOURS = re.compile(r"[A-Z]\d+(?:, [A-Z]\d+)*(?=: )")
-WITH_TENANTS = {"shared_server", "clocked"}  # the fixtures whose brokers have the tenants of MQ9_TEST_TENANTS
+# the fixtures whose brokers have the tenants of MQ9_TEST_TENANTS
+WITH_TENANTS = {"shared_server", "clocked"}
 NOT_IN_TENANTS = {
     **dict.fromkeys(("test_tenant", "test_sealed_copy_in_a_tenant"), "it chooses its own tenants"),
     **dict.fromkeys(
@@ -49,7 +50,8 @@ NOT_IN_TENANTS = {
     ),
     "test_credentials_files": "it needs a broker without users",
 }
-RESULTS: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))  # by behaviour and SDK
+# by behaviour and SDK
+RESULTS: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
 
 
 @pytest.fixture(scope="session", params=SELECTED or None)

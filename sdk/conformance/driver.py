@@ -171,7 +171,8 @@ class Driver:
 
     async def connect(self, servers: str | list[str] | None, **options: Any) -> Any:
         """A connected client of the SDK. `close_clients` closes it."""
-        if SELECTED and options.keys().isdisjoint(("token", "user", "credentials")):  # MQ9_TOKEN counts only for MQ9_URL
+        # MQ9_TOKEN counts only for MQ9_URL
+        if SELECTED and options.keys().isdisjoint(("token", "user", "credentials")):
             options["token"] = key_of(os.environ["MQ9_TENANT"])
         client = await self.call("", "connect", servers, **options)
         self._clients.append(client)

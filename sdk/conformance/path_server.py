@@ -26,7 +26,8 @@ class PathServer:
 
     def __init__(self, tls: ssl.SSLContext | None = None, *, is_tls_first: bool = False, **info: Any) -> None:
         self.tls, self.is_tls_first = tls, is_tls_first
-        self.info = {**INFO, "host": "::", "cluster": "ours", "auth_required": True, **info}  # None removes a field
+        # None removes a field
+        self.info = {**INFO, "host": "::", "cluster": "ours", "auth_required": True, **info}
         self.is_closing = False  # like a load balancer without brokers
         self.is_silent = False  # like a hung broker
         self.delay_s = 0.0  # before the greeting

@@ -284,7 +284,8 @@ class Runs:
             branch.add_done_callback(self.branches.remove)
             emit(id=name, ok={"$record": {}})
         elif request["call"] in ("step", "on_abort"):
-            event = ["try", actor] if request["call"] == "step" else ["cleanup", self.worker]  # see `act_as_branch`
+            # see `act_as_branch`
+            event = ["try", actor] if request["call"] == "step" else ["cleanup", self.worker]
 
             async def try_once(*_: Any) -> Any:
                 return await self.act(self.announce(event[0], event[1], {"name": arguments[0], "key": task.step_key}))

@@ -22,7 +22,8 @@ from tests.interop.programs import COPY_JARS, JVM, MAVEN, Program, prepare
 SDK: Final = Path(__file__).parents[1]
 
 JAVAC: Final = ("--release=17", "-sourcepath", "src/main/java:src/test/java")
-JAVA_TESTS: Final = ("src/test/java/mq9/Driver.java", "src/test/java/mq9/Habits.java")  # javac finds all classes that they need
+# javac finds all classes that they need
+JAVA_TESTS: Final = ("src/test/java/mq9/Driver.java", "src/test/java/mq9/Habits.java")
 # Formatter, compiler warnings, Javadoc, and the files for a release.
 JAVA_PACKAGE: Final = Program("the package for Java", "java", ("mvn",), ((*MAVEN, "package"),), root=SDK)
 CARGO: Final = ("--quiet", "--locked", "--offline", "--target-dir", "{build}/target")
@@ -105,8 +106,10 @@ PROGRAMS: Final = {
         "rust",
         ("cargo",),
         (CARGO_FETCH,),
-        (("cargo", "test", *CARGO, SEALED, "--no-run"),),  # also compiles what the tests of the documentation need
-        ("sh", "-c", "exec {build}/target/debug/deps/mq9-????????????????"),  # cargo appends a hash to the name
+        # also compiles what the tests of the documentation need
+        (("cargo", "test", *CARGO, SEALED, "--no-run"),),
+        # cargo appends a hash to the name
+        ("sh", "-c", "exec {build}/target/debug/deps/mq9-????????????????"),
         root=SDK,
     ),
     "csharp": Program(

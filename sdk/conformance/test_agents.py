@@ -59,7 +59,8 @@ async def test_only_programs_with_the_key_read_the_mail(
                 await client.agent(stranger.name, "Pays")
             await other.mailbox_remove(stranger.address)
     assert (await client.mailbox_info(agent.address)).agent == name
-    if sdk.language != "python":  # its address is an object, which the suite cannot pass: tests/client/test_agent.py
+    # its address is an object, which the suite cannot pass: tests/client/test_agent.py
+    if sdk.language != "python":
         client = await sdk.connect(shared_server.url)
     await client.mailbox_remove(agent.address)
     with pytest.raises(DriverError, match="needs a name"):
@@ -112,7 +113,8 @@ async def test_access_control(sdk: Driver, start_server: MakeServer, tmp_path: P
             assert (await worker.receive(agent.address)).payload == b"one"
             await agent.close()
         task = await planner.submit("payments", "two", msg_id="order-1")
-        owner = await sdk.connect(server.url, user="worker", password="a long password")  # it has only the agent key
+        # it has only the agent key
+        owner = await sdk.connect(server.url, user="worker", password="a long password")
         assert (await owner.find_task("payments", "order-1")).id == task.id
 
 

@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 
 async def test_time_limit_stops_the_function(client: Any, box: str) -> None:
     """I1: the client stops the function at the limit, the attempt fails, and the worker continues with the next message."""
-    worker = await client.work(box, ack_wait_s=600)  # long, so that no renewal of the lease finds the end
+    # long, so that no renewal of the lease finds the end
+    worker = await client.work(box, ack_wait_s=600)
     task = await client.submit(box, "slow", attempt_timeout_s=1, max_deliver=1)
     run = await worker.event("run")
     await run.event("stopped")

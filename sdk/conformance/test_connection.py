@@ -53,7 +53,8 @@ async def listener(info: dict[str, object], received: asyncio.Queue[bytes]) -> A
     async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"INFO " + json.dumps(info).encode() + b"\r\n")
         data = b""
-        with suppress(ConnectionResetError):  # the client has closed the connection and not read everything
+        # the client has closed the connection and not read everything
+        with suppress(ConnectionResetError):
             data = await reader.read(10_000)
         received.put_nowait(data)
         writer.close()
@@ -115,7 +116,8 @@ async def test_certificates(sdk: Driver, start_server: MakeServer, tmp_path: Pat
         servers.append(start_server(tls_cert=str(pair.cert), tls_key=str(pair.key)))
     driver = await trusting_driver(sdk.language, authority.cert, tmp_path)
     try:
-        with suppress(DriverError):  # a JVM may need longer for its first handshake than the server allows
+        # a JVM may need longer for its first handshake than the server allows
+        with suppress(DriverError):
             await driver.connect(f"tls://localhost:{servers[0].port}")
         await driver.connect(f"tls://localhost:{servers[0].port}")
         async with failure("UnavailableError"):

@@ -15,7 +15,8 @@ from tests.support.server import ServerProcess
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
-GROUP = {"group_name": "g", "max_wait_s": 0.05}  # a short wait, because a stopped consumer returns messages after its last FETCH
+# a short wait, because a stopped consumer returns messages after its last FETCH
+GROUP = {"group_name": "g", "max_wait_s": 0.05}
 
 
 @pytest.fixture
@@ -124,7 +125,8 @@ async def test_long_interruption(proxy: Proxy, sdk: Driver, client: Any, box: st
 async def test_lost_reply_of_a_fetch(proxy: Proxy, sdk: Driver, client: Any, box: str) -> None:
     """K8: a consumer gets the messages of a FETCH whose reply was lost before the end of their lease."""
     behind = await sdk.connect(proxy.url, timeout_s=0.2)
-    await client.send(box, "its reply is lost")  # first, because a later message could arrive in a window, without a FETCH
+    # first, because a later message could arrive in a window, without a FETCH
+    await client.send(box, "its reply is lost")
     proxy.lose_from = b"its reply is lost", base64.b64encode(b"its reply is lost")
     worker = await behind.work(box, **GROUP)
     await proxy.has_dropped.wait()

@@ -159,7 +159,8 @@ def working(example: Example, server: ServerProcess, folder: Path, tmp_path: Pat
             yield
         finally:
             worker.terminate()
-        assert worker.wait(30) in (0, 143 if example.kind == "java" else 0)  # a JVM always reports the signal
+        # a JVM always reports the signal
+        assert worker.wait(30) in (0, 143 if example.kind == "java" else 0)
 
 
 DRAIN_IN_A_FUNCTION = {
@@ -262,7 +263,8 @@ def test_rust_package(rust_package: Path) -> None:
 def test_rust_canceled_calls(rust: Path, start_server: MakeServer) -> None:
     """They lose no message. This also compiles the examples in the documentation of the crate."""
     env = {**os.environ, "MQ9_URL": start_server().url}
-    for targets in (["--lib", "--tests"], ["--doc"]):  # no examples, because other tests create and delete theirs meanwhile
+    # no examples, because other tests create and delete theirs meanwhile
+    for targets in (["--lib", "--tests"], ["--doc"]):
         command = ["cargo", "test", *targets, SEALED, "--quiet", "--locked", "--offline", "--target-dir", "../target"]
         done = subprocess.run(command, cwd=rust, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr

@@ -99,7 +99,8 @@ async def test_wait_failure_and_retry(client: Any, box: str) -> None:
     with pytest.raises(DriverError, match="TASK_FAILED"):
         await task.result()
     assert await task.input() == {"order": 7}
-    (attempt,) = await (await client.task(f"{box}/{task.id.rpartition('/')[2]}")).attempts()  # as the owner of the mailbox
+    # as the owner of the mailbox
+    (attempt,) = await (await client.task(f"{box}/{task.id.rpartition('/')[2]}")).attempts()
     assert attempt.worker.rpartition(":")[2].isdecimal()
     assert "no such order" in attempt.traceback
     await task.retry()

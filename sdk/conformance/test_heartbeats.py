@@ -92,7 +92,8 @@ async def test_agent_whose_last_worker_has_failed_is_unavailable(proxy: Proxy, s
     await agent.report(status="busy", load=1)
     await registry_shows("busy", load=1)  # another worker runs
 
-    await behind.agent_unregister(name=name)  # the broker would create the mailbox of a registered agent again
+    # the broker would create the mailbox of a registered agent again
+    await behind.agent_unregister(name=name)
     await behind.mailbox_remove(agent.address)
     with pytest.raises(DriverError, match="MAILBOX_NOT_FOUND"):
         await last.wait()

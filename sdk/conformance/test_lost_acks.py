@@ -117,7 +117,8 @@ async def test_lost_acknowledgement_of_a_window(proxy: Proxy, sdk: Driver, other
     """F3, K10: the loop has sent it without waiting for a reply, so `ack` of this message cannot be a success yet."""
     box = await other.mailbox_create(ttl_s=600)
     loop = await (await sdk.connect(proxy.url, **PATIENT)).consume(box, group_name="g")
-    steps = [await asyncio.gather(loop.next(), other.send(box, "job")) for _ in range(3)]  # single messages open the window
+    # single messages open the window
+    steps = [await asyncio.gather(loop.next(), other.send(box, "job")) for _ in range(3)]
     message = steps[-1][0]
     proxy.lose_requests = True
     following = asyncio.ensure_future(loop.next())
@@ -151,7 +152,8 @@ async def test_lost_reply_and_restart(sdk: Driver, start_server: MakeServer) -> 
         for index in range(len(options)):
             await answered(lambda index=index: ack(index))  # type: ignore[misc]  # the default binds the value
         assert await outputs(other, options) == ["output"]
-        with pytest.raises(DriverError, match="DeliveryLost"):  # this is a new ACK, and the first one has ended the lease
+        # this is a new ACK, and the first one has ended the lease
+        with pytest.raises(DriverError, match="DeliveryLost"):
             await answered(lambda: ack(0))
         await client.close()
 

@@ -101,7 +101,8 @@ async def exchange(client: Any, box: str, is_over: Callable[[], Any]) -> None:
 
 async def test_connection_follows_its_work(scene: Scene) -> None:
     """C10: a client moves with a running task and an open window. Two others stay, and their calls do not wait."""
-    with suppress(DriverError):  # a JVM may need longer for its first handshake than the server allows
+    # a JVM may need longer for its first handshake than the server allows
+    with suppress(DriverError):
         await scene.connect("first")
     clients = [await scene.connect(name) for name in ("moves", "stays", "stays too")]
     boxes = [await scene.box_at(*each) for each in zip(("b1", "b2", "b2"), clients, ("a.", "b.", "c."), strict=True)]

@@ -58,7 +58,8 @@ async def test_order_after_cancelled_receive(sdk: Driver, nats_server: NatsServe
         sdk.cancel_running()
         with pytest.raises(DriverError):
             await receiving
-        patient_until_s = time.monotonic() + 2  # a client may stop to wait for the reply to its release after this time
+        # a client may stop to wait for the reply to its release after this time
+        patient_until_s = time.monotonic() + 2
         await broker.respond(fetch, delivery)
         _, release = await unanswered.get()
         assert broker.requests[-1]["body"]["outcome"] == "release"
@@ -164,7 +165,8 @@ async def test_default_deadline_of_drain(sdk: Driver, shared_server: ServerProce
     draining = await sdk.connect(shared_server.url)
     task = await client.submit(box, "job")
     run = await (await draining.work(box)).event("run")
-    drain = asyncio.ensure_future(draining.drain())  # the suite waits only 20 s for an answer, and the call continues
+    # the suite waits only 20 s for an answer, and the call continues
+    drain = asyncio.ensure_future(draining.drain())
     for _ in range(2):
         assert await client.fetch(box, group_name="default", max_wait_s=12.5) == []
     await run.finish("done")

@@ -135,7 +135,8 @@ async def test_silent_configured_address(new_server: NewServer, sdk: Driver) -> 
     """C13: it does not delay the first connection either."""
     hung, other = await new_server(), await new_server()
     hung.is_silent = True
-    await asyncio.gather(*(connected(sdk, [hung.address, other.address]) for _ in range(4)))  # the order is random
+    # the order is random
+    await asyncio.gather(*(connected(sdk, [hung.address, other.address]) for _ in range(4)))
     assert other.requests == 4
 
 

@@ -18,7 +18,7 @@ CARD = "4111 1111 1111 1111"
 VIOLATION = {
     "error": "content policy: card (1) in the payload", "code": "POLICY_VIOLATION", "findings": {"card": 1},
     "line": "check > card=reject",
-}  # fmt: skip
+}
 
 
 class Policy:
@@ -28,7 +28,8 @@ class Policy:
         message = {"msg_id": 1, "payload": "Z28=", "fence": "f1", "deliveries": 1}
         self._messages = [{**message, "task": "t1", "headers": {"mq9-attempt": "1"}} if is_task else message]
         self.rejected = 0
-        self.outcomes: asyncio.Queue[dict[str, Any]] = asyncio.Queue()  # the accepted requests that end the delivery
+        # the accepted requests that end the delivery
+        self.outcomes: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
         broker.answer = self._answer
 
     def _answer(self, request: dict[str, Any]) -> Any:

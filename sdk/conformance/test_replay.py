@@ -240,7 +240,8 @@ async def test_clean_up_waits_for_its_step(clocked: MemoryServer, sdk: Driver, c
         assert not (await asyncio.wait([cleaning], timeout=0.3))[0]
         await attempt.finish("receipt")
     while not (await asyncio.wait([cleaning], timeout=1))[0]:
-        clocked.advance(5)  # the worker closes its window now, and a message that meets this returns after some seconds
+        # the worker closes its window now, and a message that meets this returns after some seconds
+        clocked.advance(5)
     await (await cleaning).step("charge")
     await (await worker.event("cleanup")).finish(None)
     call.cancel()

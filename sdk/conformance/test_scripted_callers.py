@@ -64,12 +64,12 @@ async def test_stream(client: Any, broker: ScriptedBroker) -> None:
         stream_reply("n1", ("summary", "Hel", 2), ("part", "lo", 0), ("part", {"a": 1}, 0)), stream_reply("n2"),
         stream_reply("n3", ("restart", None, 0), ended=True, moved_to="other"), stream_reply("n4", ("part", "Hi", 0), ended=True),
         task_reply("completed", result="Hi"),
-    ])  # fmt: skip
+    ])
     parts = await items(await (await client.task("box/t1")).stream())
     assert [(part.kind, part.fields.get("value"), part.omitted, part.text) for part in parts] == [
         ("summary", "Hel", 2, "Hel"), ("part", "lo", 0, "lo"), ("part", {"a": 1}, 0, ""), ("restart", None, 0, ""),
         ("part", "Hi", 0, "Hi"), ("result", "Hi", 0, ""),
-    ]  # fmt: skip
+    ]
     assert commands(broker) == ["TASK.STREAM.box.t1"] * 3 + ["TASK.STREAM.other.t1", "TASK.GET.other.t1"]
     assert [request["body"].get("after") for request in broker.requests[:4]] == [None, "n1", "n2", "n3"]
     assert all(request["body"]["max_wait_ms"] > 0 for request in broker.requests[:4])
@@ -168,7 +168,8 @@ async def test_sealed_group(sdk: Driver, client: Any, broker: ScriptedBroker, na
     broker.replies.append({**OK, "messages": [stored_message(send) for send in sends]})
     messages = await (await sdk.connect(nats_server.url, **TRANSLATOR)).query("box")
     assert [(each.payload, each.sealed_id) for each in messages] == list(zip((b"a", b"7"), first_ids, strict=True))
-    assert not any("mq9-task-group" in each.headers for each in messages)  # a program can pass the headers on
+    # a program can pass the headers on
+    assert not any("mq9-task-group" in each.headers for each in messages)
     broker.replies.append(group_reply(2, 0, 1, count=2, sent=2, ended=True))
     tasks = await items(await (await client.task_group(group.id)).as_completed())
     assert [task.id for task in tasks] == [f"box/t{index}.{key_id}.{first_ids[index]}" for index in range(2)]

@@ -28,9 +28,11 @@ class Mailbox:
     def __init__(self, broker: ScriptedBroker) -> None:
         self.broker = broker
         self.messages: deque[dict[str, Any]] = deque()
-        self.answers_acks = False  # then the test does not get acknowledgements with the outcome `done`
+        # then the test does not get acknowledgements with the outcome `done`
+        self.answers_acks = False
         self.fetch_sizes: asyncio.Queue[int] = asyncio.Queue()
-        self.requests: asyncio.Queue[tuple[str, Any, str]] = asyncio.Queue()  # with their reply subjects
+        # with their reply subjects
+        self.requests: asyncio.Queue[tuple[str, Any, str]] = asyncio.Queue()
         broker.answer = self._answer
 
     def add(self, msg_id: int, headers: dict[str, str] | None = None, **fields: Any) -> None:
@@ -268,9 +270,11 @@ async def test_attempt_arrives_behind_a_stopped_one(client: Any, mailbox: Mailbo
     mailbox.add(2, fence="again")
     await worker.event("run")
     await mailbox.reply({"error": "another worker has the message", "code": "DELIVERY_LOST"})
-    stopping = asyncio.ensure_future(first.event("stopped"))  # until the client has this reply, a result would count
+    # until the client has this reply, a result would count
+    stopping = asyncio.ensure_future(first.event("stopped"))
     await asyncio.wait([reporting, stopping], timeout=DEADLINE_S, return_when=asyncio.FIRST_COMPLETED)
-    ending = asyncio.ensure_future(first.finish("late"))  # some clients have stopped the function already
+    # some clients have stopped the function already
+    ending = asyncio.ensure_future(first.finish("late"))
     body = await mailbox.next("MSG.ACK")
     assert (body["msg_id"], body["outcome"], body["fence"]) == (1, "release", "again")
     for call in (reporting, stopping, ending):

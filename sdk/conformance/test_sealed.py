@@ -35,7 +35,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_
 
 KEYS = VECTORS["keys"]
 VALUES = ("héllo ✓", {"a": [1, None]}, 5, None, "[1]", b"\x00\xff", "", "x" * 100_000)
-OWN_HPKE = ("python", "java", "csharp")  # the first one proves the numbers; the others have no library for HPKE
+# the first one proves the numbers; the others have no library for HPKE
+OWN_HPKE = ("python", "java", "csharp")
 
 
 @pytest.fixture

@@ -15,7 +15,8 @@ from sdk.conformance.stepping import begin_step, client, clocked, model, new_box
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 __all__ = ["client", "clocked"]  # fixtures
 
-FIRST_CALL = f"{hashlib.sha256().hexdigest()[:16]}.1"  # the `key` of a row, for a step without input
+# the `key` of a row, for a step without input
+FIRST_CALL = f"{hashlib.sha256().hexdigest()[:16]}.1"
 
 
 async def key_of(actor: Any, name: str, **options: Any) -> str:

@@ -51,7 +51,8 @@ async def test_work_beside_waits(clocked: MemoryServer, client: Any) -> None:
 
     async def begin_run() -> tuple[Any, list[asyncio.Future[Any]]]:
         run = await worker.event("run")
-        hold, holder = await begin_step(await run.branch(), model())  # the suite needs more time than a program
+        # the suite needs more time than a program
+        hold, holder = await begin_step(await run.branch(), model())
         asking, branch = await run.branch(), await run.branch()
         waits = [asyncio.ensure_future(asking.ask("Send?", name="approval", timeout_s=3 * DAY_S, default="late"))]
         waits.append(asyncio.ensure_future(branch.sleep("reminder", DAY_S)))

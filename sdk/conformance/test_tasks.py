@@ -131,7 +131,8 @@ async def test_failures(client: Any, box: str) -> None:
 
 async def test_cancellation(client: Any, box: str) -> None:
     """S5: it stops the function, and the worker continues with the next message."""
-    worker = await client.work(box, ack_wait_s=600)  # long, so that no renewal of the lease finds the cancellation
+    # long, so that no renewal of the lease finds the cancellation
+    worker = await client.work(box, ack_wait_s=600)
     task = await client.submit(box, "x")
     run = await worker.event("run")
     await task.cancel("too late")
@@ -212,7 +213,8 @@ async def test_agent(client: Any, shared_server: ServerProcess, sdk: Driver) -> 
     assert (found["name"], found["report"]["status"]) == (name, "busy")
     await agent.close()
     assert not [each for each in (await client.agent_discover(name, keywords=True)).agents if each["name"] == name]
-    await program.agent_unregister(name=name)  # as an offline candidate, it would compete with the agent of the next language
+    # as an offline candidate, it would compete with the agent of the next language
+    await program.agent_unregister(name=name)
 
 
 async def test_worker_in_another_language(client: Any, box: str, shared_server: ServerProcess) -> None:

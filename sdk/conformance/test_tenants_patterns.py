@@ -69,7 +69,8 @@ async def test_pattern(client: Any, end: str) -> None:
     _, task, run = await start("a")
     ending = asyncio.ensure_future(getattr(worker, end)())
     if end == "drain":
-        await asyncio.wait([ending], timeout=0.2)  # a drain that does not wait would end in this time
+        # a drain that does not wait would end in this time
+        await asyncio.wait([ending], timeout=0.2)
         assert not ending.done()
         await run.finish("last")
         assert await task.result() == "last"
@@ -128,7 +129,8 @@ async def test_mailboxes_take_turns(client: Any) -> None:
         turns[address] += 1
         await client.send(address, "more")
     await loop.leave()
-    assert min(turns.values()) >= 16, turns  # not half: a mailbox misses its turn while its next messages are on their way
+    # not half: a mailbox misses its turn while its next messages are on their way
+    assert min(turns.values()) >= 16, turns
 
 
 async def test_loop_over_a_pattern_ends(client: Any) -> None:

@@ -16,7 +16,8 @@ from tests.support.nats_server import NatsServer
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(60, func_only=True)]
 
-GROUP = {"group_name": "g", "max_wait_s": 20, "ack_wait_s": 600}  # no FETCH and no lease ends by itself
+# no FETCH and no lease ends by itself
+GROUP = {"group_name": "g", "max_wait_s": 20, "ack_wait_s": 600}
 
 
 @pytest.fixture
@@ -101,7 +102,8 @@ async def test_end_that_the_client_has_not_requested(tap: Tap, sdk: Driver, clie
     window = tap.requests("FETCH")[-1]
     if end == "status":
         tap.from_client.feed_data(publish(window.subject, window.reply, b"", b'{"config": {"window": 0}}'))
-    elif end == "error":  # as for a request that a later one has replaced, so the window is still open
+    elif end == "error":
+        # as for a request that a later one has replaced, so the window is still open
         tap.from_client.feed_data(publish(b"$mq9.AI.MAILBOX.INFO.missing", window.reply, b"", b""))
     else:
         inbox = window.reply.decode().rpartition(".")[0]
@@ -114,7 +116,8 @@ async def test_end_that_the_client_has_not_requested(tap: Tap, sdk: Driver, clie
 
 async def test_idle_window_follows_a_new_ack_wait(tap: Tap, sdk: Driver, client: Any, box: str) -> None:
     """K21: a worker that takes its lease duration from the mailbox gets a new one before the next message."""
-    expected_ms = 600_000 if sdk.language in ("js", "go", "csharp") else 30_000  # the others have a default of their own
+    # the others have a default of their own
+    expected_ms = 600_000 if sdk.language in ("js", "go", "csharp") else 30_000
     behind = await sdk.connect(tap.url, timeout_s=DEADLINE_S)
     worker = await behind.work(box, max_wait_s=0.01)
     await tap.until(tap.has_window)

@@ -98,7 +98,8 @@ class Sent:
 
     def __init__(self, lines: list[Line]) -> None:
         self._lines = lines
-        self._counted: list[tuple[str, int, Line]] = []  # sender, second, and a line that counts the message
+        # sender, second, and a line that counts the message
+        self._counted: list[tuple[str, int, Line]] = []
 
     def is_permitted(self, client: Client, address: bytes, size: int, priority: str, now_ms: int) -> bool:
         name, second = client.principal.name, now_ms // 1000

@@ -91,7 +91,7 @@ def test_change_of_access_has_events(server: ServerProcess) -> None:
     assert (loaded["command"], loaded["detail"]) == ("ACCESS.LOAD", requested["detail"])
     assert requested["detail"].splitlines() == [
         f"+ {new_key}", "+ planner may publish >", f"- {old_key}", "- planner may publish talk",
-    ]  # fmt: skip
+    ]
 
 
 @pytest.mark.slow

@@ -33,7 +33,8 @@ def test_repeated_commands(tmp_path: Path, lines: str, permitted: str, *, forget
     broker = InProcessBroker(access_file=str(path), embedding="none")
     broker.client().command("MAILBOX.CREATE", {"name": "box"})
     control = broker.broker.access
-    control.load(lines.format(end="2027-01-15T08:00:30"))  # half a minute after the start of the clock
+    # half a minute after the start of the clock
+    control.load(lines.format(end="2027-01-15T08:00:30"))
     client = broker.client()
     results = []
     for _ in range(2):

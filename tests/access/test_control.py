@@ -178,7 +178,8 @@ def test_a_window_ends_when_its_grant_is_removed(server: ServerProcess) -> None:
     assert call(planner, "MSG.SEND.orders.eu", b"bake") == ""
     message = worker.expect(b"HMSG")
     assert message.payload == b"bake"
-    assert call(planner, message.reply.decode().removeprefix("$mq9.AI.")) == "FORBIDDEN"  # it belongs to the worker
+    # it belongs to the worker
+    assert call(planner, message.reply.decode().removeprefix("$mq9.AI.")) == "FORBIDDEN"
     assert call(worker, message.reply.decode().removeprefix("$mq9.AI.")) == ""
     after = DOCUMENT.replace("receive, manage orders.eu", "manage orders.eu")
     assert call(chef, "ACCESS.SET", {"document": after, "previous": DOCUMENT}) == ""

@@ -58,7 +58,8 @@ def routed(scene: Scene, **headers: str) -> set[str]:
             if reply["task"].rpartition(".")[2] in stored:
                 names.add(name)
         scene.host.advance(0.5)
-        for _ in range(2):  # a move searches again, in a thread; the first of these searches can overtake it
+        # a move searches again, in a thread; the first of these searches can overtake it
+        for _ in range(2):
             discovered(scene, text="translates")
     return names
 

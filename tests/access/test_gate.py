@@ -79,7 +79,8 @@ GRANTS: Final = {
     "AGENT.REGISTER": "manage $agents",
     "AGENT.REPORT": "manage $agents",
     "AGENT.UNREGISTER": "manage $agents",
-    "AGENT.KEEPALIVE": "no grant",  # it renews only agents that the user has attached, and may still manage
+    # it renews only agents that the user has attached, and may still manage
+    "AGENT.KEEPALIVE": "no grant",
     "AGENT.DISCOVER": "receive $agents",
     "AGENT.RESOLVE": "no grant",  # it finds only what the client has a right for
     "MAILBOX.MATCH": "no grant",  # the same
@@ -94,7 +95,8 @@ GRANTS: Final = {
     "ACCESS.SET": "manage $access",
     "TENANT.STATE": "manage $access",
     "AUDIT.READ": "receive $audit",
-    "PEER.HELLO": "no grant",  # only for the users that --peers names. Their calls need grants: see tests/features/federation
+    # only for the users that --peers names. Their calls need grants: see tests/features/federation
+    "PEER.HELLO": "no grant",
     "PEER.DATA": "no grant",  # only after PEER.HELLO
     "PEER.STATUS": "receive $peers",
     "MAILBOX.MSG": "send ADDRESS",
@@ -113,7 +115,7 @@ OPTIONS: Final = {
     "files": "the same for each file",
     "signal": "only a task of the same user in this mailbox gets it",
     "is_imported": "omits the copy for the session, but not the check of its grant",
-}  # fmt: skip
+}
 
 KAFKA: Final = {
     0: "Produce: each record is a SEND or a publication", 22: "InitProducerId stores nothing",
@@ -122,7 +124,7 @@ KAFKA: Final = {
     10: "FindCoordinator", 11: "JoinGroup: a group of the user, or of those who know the same owner tokens",
     12: "Heartbeat: the same", 13: "LeaveGroup: the same", 14: "SyncGroup: the same",
     17: "SaslHandshake", 18: "ApiVersions", 36: "SaslAuthenticate",
-}  # fmt: skip
+}
 
 HTTP: Final = {
     **dict.fromkeys(("/", "/healthz", "/varz", "/connz", "/subsz", "/mailz", "/backlogz", "/metrics"), "no address, no message"),

@@ -25,7 +25,7 @@ DOCUMENT = "\n".join((
     *(line.replace(" key=", f" groups=tenant:{name} key=") for name, (_, line) in KEYS.items()),
     "partner may send acme.payroll",
     "reader may receive acme.payroll",
-))  # fmt: skip
+))
 
 
 def test_full_address_is_the_same_mailbox_for_all_tenants(scene: Scene) -> None:

@@ -55,7 +55,8 @@ def held(scene: Scene) -> list[str]:
 def test_only_the_owner_registers_the_name_of_a_stopped_agent(scene: Scene) -> None:
     scene.grant(*GRANTS)
     run_once(scene, "anna")
-    assert call(scene, "anna", "AGENT.UNREGISTER", name=NAME, mailbox=OWN)["code"] == "AGENT_NOT_FOUND"  # a repeated request
+    # a repeated request
+    assert call(scene, "anna", "AGENT.UNREGISTER", name=NAME, mailbox=OWN)["code"] == "AGENT_NOT_FOUND"
     assert call(scene, "eve", "AGENT.UNREGISTER", name=NAME)["code"] == "FORBIDDEN"
     assert call(scene, "eve", "AGENT.REGISTER", name=NAME, mailbox=hashed_address(NAME))["code"] == "FORBIDDEN"
     assert start(scene, "eve", inbox(scene, "eve"))["code"] == "FORBIDDEN"
@@ -114,7 +115,8 @@ def test_owner_or_operator_releases_the_name(scene: Scene, user: str, command: s
 def test_without_access_control_the_key_decides(scene: Scene) -> None:
     run_once(scene, "")
     assert not is_taken_by(scene, "")
-    assert call(scene, "", "AGENT.REGISTER", name=NAME, mailbox=hashed_address(NAME))["error"] == ""  # only a card
+    # only a card
+    assert call(scene, "", "AGENT.REGISTER", name=NAME, mailbox=hashed_address(NAME))["error"] == ""
     assert not is_taken_by(scene, "")
     for mailbox in (OWN, inbox(scene, ""), inbox(scene, "")):
         run_once(scene, "", mailbox)
@@ -128,7 +130,8 @@ def test_dead_letter_creates_no_mailbox_with_the_name(scene: Scene) -> None:
     [message] = call(scene, "eve", f"MSG.FETCH.{trap}", group_name="g", deliver="earliest")["messages"]
     scene.client().publish(f"MSG.ACK.{trap}", {"group_name": "g", "msg_id": message["msg_id"], "outcome": "dead"})
     scene.host.advance(1)
-    assert call(scene, "chris", f"MSG.SEND.{NAME}")["code"] == "MAILBOX_NOT_FOUND"  # so the client asks for the address
+    # so the client asks for the address
+    assert call(scene, "chris", f"MSG.SEND.{NAME}")["code"] == "MAILBOX_NOT_FOUND"
 
 
 def _wait_for_check(scene: Scene) -> None:

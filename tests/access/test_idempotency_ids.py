@@ -86,7 +86,8 @@ def test_id_of_an_ack_with_sends(broker: InProcessBroker) -> None:
         sends = [{"to": "results", "payload": payload, "headers": {"mq9-msg-id": "result-1"}}]
         body = {"group_name": "g", "msg_id": job["msg_id"], "fence": job["fence"], "sends": sends}
         client.command("MSG.ACK.jobs", body, header_block(msg_id="ack-1"))
-        return client.command("MSG.ACK.jobs", body, header_block(msg_id="ack-1"))  # a retry succeeds without an effect
+        # a retry succeeds without an effect
+        return client.command("MSG.ACK.jobs", body, header_block(msg_id="ack-1"))
 
     assert [work(client, name)["error"] for client, name in ((eve, "eve"), (worker, "worker"))] == ["", ""]
     assert _payloads(worker, "results") == ["eve", "worker"]
@@ -176,7 +177,8 @@ def test_while_a_cluster_contains_older_brokers(cluster: InProcessCluster) -> No
     address = cluster.address_at("a")
     _client(cluster["a"], "alice").command("MAILBOX.CREATE", {"name": address})
     assert _send_all_ways(cluster, "alice", address) == [False, True]
-    assert cluster["a"].client().send(address, b"x", msg_id="order-1001")["duplicate"] is True  # as the older broker asks
+    # as the older broker asks
+    assert cluster["a"].client().send(address, b"x", msg_id="order-1001")["duplicate"] is True
     upgrade(cluster["a"])
     assert _send_all_ways(cluster, "alice", address) == [True, True]
     assert "duplicate" not in _client(cluster["b"], "alice").send(address, b"x", msg_id="order-2")

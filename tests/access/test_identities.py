@@ -207,7 +207,8 @@ def test_identity_is_current_until_its_line_changes(authority: Authority) -> Non
         f"user planner key=0123456789abcdef:{'A' * 64}",
         "user planner nkey=hunter2",
         f"user planner nkey={NKEY[:-1]}A",
-        "user planner nkey=ABZNQ4DFPLWQPUSTH4435KEQOKLQ2K4C2JNMQEG6AXENHWPTULYPGSNW",  # a valid key, but of an account
+        # a valid key, but of an account
+        "user planner nkey=ABZNQ4DFPLWQPUSTH4435KEQOKLQ2K4C2JNMQEG6AXENHWPTULYPGSNW",
         "user anyone key=hunter2",
         "user group:eu certificate=hunter2",
         "user peer:eu certificate=hunter2",

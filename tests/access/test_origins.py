@@ -23,11 +23,11 @@ BY_WAY = {
     "admission.RELAYED": "task of a peer", "schedule_set.SCHEDULE": "schedule", "schedules.RUN": "schedule",
     "origins.BATCH": "peer", "publish.PUBLICATION": "JetStream", "scheduler.RUN": "schedule of a stream",
     "exchanges.COPY": "AMQP exchange",
-}  # fmt: skip
+}
 BY_ACTIVITY = {
     "admission.TASK_SESSION": "session of a task", "origins.TO_PEER": "messages for a peer",
     "session_queue.QUEUE": "MQTT session", "copy_writer.COPY": "source",
-}  # fmt: skip
+}
 WITHOUT_OWN_GRANT = {
     "admission.BROKER": "has no content of a client, or the input of a task for its own mailbox: see test_step_rights.py",
     "task_submit._ORIGIN": "the gate checks its item of `sends`: see test_subtasks.py",

@@ -59,7 +59,8 @@ def _use(owner: RawClient) -> list[str]:
         message: dict[str, Any] = owner.call(b"$mq9.AI.MSG.FETCH." + address, body)["messages"][0]
         return message
 
-    send(b"bad", alternatives=other)  # no option of a message without a task, but a header that the recipient gets
+    # no option of a message without a task, but a header that the recipient gets
+    send(b"bad", alternatives=other)
     bad = fetch()
     owner.call(
         b"$mq9.AI.MSG.ACK." + address, {"group_name": "g", "msg_id": bad["msg_id"], "outcome": "dead", "fence": bad["fence"]}

@@ -113,7 +113,8 @@ def test_correct_password_does_not_wait_for_guesses(verifier: Verifier, user: st
     for number in range(100):
         verifier.submit(identities, f"guess {number}")
     verifier.submit(identities, "päss wörd", user, network)
-    verifier.wait_for(user, results=32)  # a thread may run several checks while the other one has no processor
+    # a thread may run several checks while the other one has no processor
+    verifier.wait_for(user, results=32)
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from tests.support.later import Scene
 MAILBOXES: dict[str, dict[str, Any]] = {
     "jobs": {}, "jobs2.a": {}, "jobs.a": {}, "jobs.a.in": {"storage": "memory"}, "jobs.hr": {}, "jobs.open": {"public": True},
     "jobs.private": {"private": True}, "jobs.agent": {"private": True, "agent": "jobs.agent"}, "jobs.old": {"ttl": 1},
-}  # fmt: skip
+}
 
 
 def match(client: InProcessClient, pattern: str) -> Any:

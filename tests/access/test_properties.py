@@ -30,9 +30,11 @@ FROM = (None, None, None, *NETWORKS)
 SUBSCRIBE = rows(("subscribe",), WHO, EFFECTS, PATTERNS, UNTIL_S, FROM).map(lambda row: Line(*row))
 
 # Messages have few senders and addresses, so that many messages have the same ones.
-LIMITS = ((None, None, 1, 2), (None, None, "low", "normal"), (None, None, 1, 2))  # KiB, priority, rate
+# KiB, priority, rate
+LIMITS = ((None, None, 1, 2), (None, None, "low", "normal"), (None, None, 1, 2))
 SEND = rows(("send",), WHO, EFFECTS, (b"a", b"a.b", b"*", b">"), UNTIL_S, (None,), *LIMITS).map(lambda row: Line(*row))
-MESSAGES = rows(CLIENTS[:4], (b"a", b"a.b"), (0, 1025, 2049), ("low", "normal"), (0, 0, 500, 1000))  # the last one: a pause
+# the last one: a pause
+MESSAGES = rows(CLIENTS[:4], (b"a", b"a.b"), (0, 1025, 2049), ("low", "normal"), (0, 0, 500, 1000))
 
 
 def read(lines: list[Line]) -> Grants:

@@ -38,7 +38,7 @@ def test_own_line_precedes_groups_and_anyone() -> None:
         "limit group:a connections=2 mailboxes=2",
         "limit group:b connections=3",
         "limit planner connections=0",
-    ])  # fmt: skip
+    ])
     groups = frozenset("ab")
     assert quotas.of(Principal("planner", groups)) == Quota(0, 2, 1024)
     assert quotas.of(Principal("worker", groups)) == Quota(3, 2, 1024)
@@ -52,7 +52,7 @@ def test_own_line_precedes_groups_and_anyone() -> None:
         "limit", "limit planner", "limit planner mailboxes", "limit planner mailboxes=-1", "limit planner mailboxes=1KiB",
         "limit planner bytes=1GB", "limit planner cats=1", "limit planner mailboxes=1 mailboxes=2", "limit user mailboxes=1",
     ],
-)  # fmt: skip
+)
 def test_wrong_line_is_rejected(line: str) -> None:
     with pytest.raises(RequestError, match="line 2"):
         Quotas(["# quotas", line])

@@ -7,16 +7,16 @@ from tests.support.later import BOSS_KEY, EVE_KEY, Scene
 GRANTS = (
     "publish svc", "send own", "send small max-bytes=1KiB", "manage own", "subscribe answers.>", "publish news",
     "receive $js.OWN", "receive read", "subscribe $KV.>", "publish $KV.own.>", "publish $JS.>", "publish $mq9.>",
-)  # fmt: skip
+)
 PERMITTED = (
     "_INBOX.x", "answers.1", "news", "$KV.own.key", "$mq9.AI.MSG.SEND.own", "$mq9.AI.MAILBOX.MSG.own.urgent",
     "$JS.ACK.OWN.c.1.1.1.1.0", "$mq9.AI.MSG.SEND.read",
-)  # fmt: skip
+)
 REFUSED = (
     "doors.open", "$KV.other.key", "$mq9.AI.MSG.SEND.hr", "$mq9.AI.MSG.SEND.small", "$mq9.AI.MAILBOX.MSG.hr.urgent",
     "$mq9.AI.MAILBOX.REMOVE.hr", "$mq9.AI.MAILBOX.UPDATE.own", "$mq9.AI.MSG.DONE.hr.1", "$mq9.AI.ACCESS.SET",
     "$JS.API.STREAM.DELETE.S", "$JS.ACK.S.c.1.1.1.1.0", "$JS.FC.S.c.1", "$JS.ACK.",
-)  # fmt: skip
+)
 
 
 def test_reply_subject_needs_the_right_of_the_client(scene: Scene) -> None:

@@ -60,7 +60,8 @@ def use_tasks(client: NatsClient) -> None:
     good(call(client, "MSG.ACK.jobs", group_name="g", msg_id=third["msg_id"], fence=third["fence"], outcome="dead"))
     good(call(client, "TASKGROUP.CREATE.jobs", count=2))
     good(call(client, "SCHEDULE.SET.talk", name="night", cron="0 3 1 1 *", payload="x"))
-    good(call(client, "MAILBOX.CREATE", name="idle"))  # it stays empty, so nothing calls its webhook
+    # it stays empty, so nothing calls its webhook
+    good(call(client, "MAILBOX.CREATE", name="idle"))
     good(call(client, "WEBHOOK.SET.idle", url="https://hook.invalid/"))
 
 
@@ -143,7 +144,7 @@ async def test_the_tables_are_as_before(scene: Scene) -> None:
     assert remove(boss, "acme") == {
         "agents": 3, "mailboxes": 7, "streams": 2, "exchanges": 2, "retained messages": 3, "sessions": 2, "wills": 1,
         "Kafka groups": 1,
-    }  # fmt: skip
+    }
     assert not remove(boss, "acme")
     scene.host.loop.advance(3)
     after = rows(scene)

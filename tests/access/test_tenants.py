@@ -40,7 +40,8 @@ def call(client: NatsClient, command: str, **fields: object) -> Any:
 
 
 def test_each_tenant_has_its_own_mailboxes(scene: Scene) -> None:
-    acme, other = connect(scene, "acme", "acme"), connect(scene, "acme2")  # the credential is enough
+    # the credential is enough
+    acme, other = connect(scene, "acme", "acme"), connect(scene, "acme2")
     for client, count in ((acme, 3), (other, 1)):
         assert call(client, "MAILBOX.CREATE", name="jobs", public=True)["is_new"]
         client.publish("$mq9.AI.MSG.SEND.jobs", b"x", client.inbox, times=count)

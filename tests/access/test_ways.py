@@ -237,7 +237,8 @@ def _mqtt_to_stream(site: Site, payload: bytes, priority: str) -> None:
 
 def _write(protocol: str, site: Site, payload: bytes, priority: str, to: str = "target", **options: str) -> None:
     letter = Letter(payload, site.named() | ({} if priority == "normal" else {"mq9-priority": priority}))
-    for host in site.brokers if protocol == "kafka" else site.brokers[:1]:  # only the leader accepts a Kafka producer
+    # only the leader accepts a Kafka producer
+    for host in site.brokers if protocol == "kafka" else site.brokers[:1]:
         with suppress(Refused):
             asyncio.run(visit(host, protocol, lambda speaker: speaker.write(to, letter, **options)))
 
@@ -372,10 +373,13 @@ def test_same_result_on_every_way(site: Site, way: Way) -> None:
         assert sent(limits, priority="urgent") == []
     assert sent(limits) == [(1, "normal")]
     assert sent(limits, size=LARGE) == []
-    assert sent("eve may send target until=2027-01-01") == []  # the clock of the test is in the middle of January
+    # the clock of the test is in the middle of January
+    assert sent("eve may send target until=2027-01-01") == []
     assert sent("eve may send target until=2027-02-01") == [(1, "normal")]
-    in_turn = way in (_dead_letter, _schedule, _stream_schedule)  # the broker retries until the limit permits them
-    assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 1 if way in ONLY_TEXT else 2)  # it also reads
+    # the broker retries until the limit permits them
+    in_turn = way in (_dead_letter, _schedule, _stream_schedule)
+    # it also reads
+    assert len(sent("eve may send target rate=2/s", times=3)) == (3 if in_turn else 1 if way in ONLY_TEXT else 2)
 
 
 @pytest.mark.parametrize("way", ROWS)

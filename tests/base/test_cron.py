@@ -123,7 +123,7 @@ def test_wrong_expressions_name_the_cause() -> None:
         "0 0 7 ? * 2-6": "Sunday as 1", "*/90 * * * *": "use `every`", "*/0 * * * *": "the minute", "@every 5m": "use `every`",
         "@reboot": "@daily", "TZ=Europe/Paris 0 12 * * 5": "`timezone`", "0 0 30 2 *": "never runs", "0 0 31 4,6 *": "never runs",
         "0 \u0667 * * *": "the hour", "0," * 200: "longer than 256",
-    }  # fmt: skip
+    }
     for text, cause in causes.items():
         with pytest.raises(Mq9Error) as raised:
             parse_cron(text)
@@ -141,7 +141,7 @@ def test_zones() -> None:
         "Berlin": "Europe/Berlin?", "Europe/Berln": "Europe/Berlin?", "new york": "America/New_York?", "EST": "America/New_York?",
         "CEST": "abbreviations", "PST": "abbreviations", "UTC+2": "offsets", "+02:00": "offsets", "Europe": "not a name",
         "../UTC": "not a name",
-    }  # fmt: skip
+    }
     for text, part in advice.items():
         with pytest.raises(Mq9Error) as raised:
             parse_zone(text)

@@ -179,7 +179,7 @@ def test_reply_is_that_of_a_single_send() -> None:
     ("write_messages", b"1", [None], True), ("write_messages", b"1", [Publish(cast("bytes", "a"), b"", b"", b"")], True),
     ("read_messages", [None], 1), ("read_messages", [(b"",)], 1), ("read_messages", [(b"", "text")], 1),
     ("write_deliveries", b"a", b"1", [None], b""), ("write_deliveries", b"a", b"1", [(1, 2, (3,), 4)], b""),
-])  # fmt: skip
+])
 def test_wrong_arguments_raise(arguments: tuple[Any, ...]) -> None:
     with pytest.raises((TypeError, ValueError, AttributeError, OverflowError)):
         getattr(c_loops, arguments[0])(*arguments[1:])
@@ -188,14 +188,14 @@ def test_wrong_arguments_raise(arguments: tuple[Any, ...]) -> None:
 USUAL_HEADERS = (
     b"", HEADER, HEADER, TASK_START + b"t\r\n\r\n", b"NATS/1.0\r\nmq9-type: json\r\nmq9-msg-id: a\r\n\r\n",
     TASK_START + b"t" * 900 + b"\r\nmq9-attempt: 1\r\nmq9-type: json\r\nmq9-msg-id: a\r\n\r\n",
-)  # fmt: skip
+)
 OTHER_LINES = (b"x: 1", b"mq9-msg-id: a b", b"mq9-type: ", b"mq9-type: \xff", b"mq9-type: a\r\nmq9-type: b")
 HEADERS = st.sampled_from((*USUAL_HEADERS, *[b"NATS/1.0\r\n%b\r\n\r\n" % lines for lines in OTHER_LINES]))
 TIMES = st.sampled_from((0, 0, 0, 99_999, 100_000, 100_001, 1 << 62))
 stored = st.builds(
     StoredMessage, st.integers(0, 1 << 62), TIMES, HEADERS, st.just(b""), st.just(b""),
     st.sampled_from((b"", b"_INBOX.x", b"\xff")), st.binary(max_size=40),
-)  # fmt: skip
+)
 
 
 def test_c_divides_runs_in_the_same_way() -> None:

@@ -41,7 +41,8 @@ def test_sanitizers_find_nothing(tmp_path: Path, examples: int) -> None:
     environment = os.environ | {
         "LD_PRELOAD": runtime,
         "ASAN_OPTIONS": "detect_leaks=0",  # Python does not free everything at its end
-        "PYTHONMALLOC": "malloc",  # so that each object has its own memory block, with a red zone around it
+        # so that each object has its own memory block, with a red zone around it
+        "PYTHONMALLOC": "malloc",
         "MQ9_TEST_EXAMPLES": str(examples),
     }
     done = subprocess.run(

@@ -101,7 +101,7 @@ def test_staged_messages_settle_in_the_same_way(run: list[Publish], limit: int) 
     ("stage_messages", {}, [None], 1, 1, ({}, {}, {}, {})),
     ("settle_messages", {b"": State(())}, {}, {1: StoredMessage(1, 0, b"", b"", b"", b"", b"")}, True),
     ("pack_heads", {}, 1, {"a": SimpleNamespace(last=1, total=1)}), ("read_heads", [b""], []), ("read_heads", [1], [b""]),
-])  # fmt: skip
+])
 def test_wrong_arguments_raise(arguments: tuple[Any, ...]) -> None:
     with pytest.raises((TypeError, ValueError, AttributeError, OverflowError)):
         getattr(c_loops, arguments[0])(*arguments[1:])

@@ -18,5 +18,6 @@ def test_all_parts_are_measured():
     assert "Temporal is left out" in done.stderr
     tables = json.loads(done.stdout)
     assert list(tables["rates"]) == ["no steps: mq9", "5 steps: mq9"]
-    assert 1 < tables["long"]["100 steps, 10 waits"]["runs"] < 11  # the worker caches the run once its journal is long
+    # the worker caches the run once its journal is long
+    assert 1 < tables["long"]["100 steps, 10 waits"]["runs"] < 11
     assert tables["sleepers"]["600 sleeping tasks"]["memory MB"] > 0

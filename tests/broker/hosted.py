@@ -84,6 +84,7 @@ class Hosted(MemoryServer):
         """Stop the server, if the test has not done so."""
         for client in self._clients:
             client.close()
-        with suppress(RuntimeError):  # the event loop has closed: the server has stopped by itself without its clients
+        # the event loop has closed: the server has stopped by itself without its clients
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self.server.stop)
         self.wait_stopped()

@@ -134,7 +134,8 @@ def test_search_on_a_full_broker_can_be_repeated(registry: Hosted) -> None:
 def test_other_web_pages_and_open_ports_cannot_search(registry: Hosted) -> None:
     assert _call(registry.monitor_url, "/agents", Origin=registry.monitor_url)[0] == 200
     assert _call(registry.monitor_url, "/agents", Origin="http://evil.example")[0] == 403
-    registry.server.clients.settings = replace(registry.settings, monitor_host="192.0.2.1")  # it listens only on localhost
+    # it listens only on localhost
+    registry.server.clients.settings = replace(registry.settings, monitor_host="192.0.2.1")
     status, page = _call(registry.monitor_url, "/agents")
     assert (status, page["errorCode"], "set MQ9_TOKEN" in page["message"]) == (403, "PERMISSION_DENIED", True)
 

@@ -27,7 +27,8 @@ TOKEN: dict[str, Any] = {"token": "t0ken"}
 VIOLATION = Frame(b"-ERR", payload=b"'Authorization Violation'")
 
 GOOD = [
-    ({"token": "t0ken\n"}, {"auth_token": "t0ken"}),  # a Secret from a file that ends with a line break
+    # a Secret from a file that ends with a line break
+    ({"token": "t0ken\n"}, {"auth_token": "t0ken"}),
     ({"token": "t0ken\n"}, {"auth_token": "t0ken\n"}),
     ({"user": "agent\n", "password": "s3cret\r\n"}, {"user": "agent", "pass": "s3cret"}),
     (USER, {"user": "agent", "pass": "s3cret"}),

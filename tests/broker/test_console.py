@@ -92,7 +92,8 @@ def test_open_port_demands_credentials(host: Host) -> None:
         ({"monitor_host": "192.0.2.1", "open": True}, 200),
         ({"tls_verify": True}, 403),
     ):
-        hosted.server.clients.settings = replace(hosted.settings, **change)  # the server listens only on localhost
+        # the server listens only on localhost
+        hosted.server.clients.settings = replace(hosted.settings, **change)
         assert _get(f"{hosted.monitor_url}/console/connect")[0] == status
 
 
@@ -176,7 +177,8 @@ def test_person_logs_in_and_answers_an_agent(chromium: Browser, server: ServerPr
     _command(boss, f"TASK.UPDATE.research.{task}", {"fence": message["fence"], "state": "input-required", "event": "Which year?"})
 
     chromium.open(f"{server.monitor_url}/")
-    chromium.wait_for(_text_has("1 task waits for an answer in mailbox"))  # visible without a login, but not its name
+    # visible without a login, but not its name
+    chromium.wait_for(_text_has("1 task waits for an answer in mailbox"))
     chromium.run(_click("Log in", "header"))
     for password in ("wrong", "b secret"):
         chromium.run(_fill("user", "boss"))

@@ -116,7 +116,8 @@ def test_page_explains_a_failure_and_runs_the_task_again(
     assert tab.run("!document.querySelector('main img')")
     assert tab.download(_click("Download scan"), tmp_path) == content
     _log_in(tab, server, "boss", "")
-    _see(tab, "1 task has failed", "1 thing needs your attention")  # its dead letter is no second thing
+    # its dead letter is no second thing
+    _see(tab, "1 task has failed", "1 thing needs your attention")
 
     _log_in(tab, server, "rita", f"task/{BOX}/{task}")
     _see(tab, "no stock", "Attempt 1")
@@ -250,7 +251,8 @@ def test_person_reads_steps_signals_and_retries_from_a_step(tab: Browser, boss: 
 def test_dead_letter_resumes_its_task_or_stays(tab: Browser, boss: RawClient) -> None:
     gone, task = _submit(boss), _submit(boss)
     for _ in range(2):
-        _command(boss, f"MAILBOX.PURGE.{BOX}", {"what": "tasks"})  # the first one goes, and its letter stays
+        # the first one goes, and its letter stays
+        _command(boss, f"MAILBOX.PURGE.{BOX}", {"what": "tasks"})
         _update(boss, run := _take(boss), "working", steps=[{"kind": "step", "name": "charge"}])
         _command(boss, f"MSG.ACK.{BOX}", {"group_name": "g", "msg_id": run["msg_id"], "fence": run["fence"], "outcome": "dead"})
     tab.run(f"location.hash = '#/task/{BOX}/{task}'")

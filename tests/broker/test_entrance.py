@@ -150,7 +150,8 @@ def test_tls_first_equals_that_of_nats_server(
     def outcomes(port: int) -> dict[str, object]:
         found = {}
         for mode in MODES[1:]:
-            with suppress(OSError, Closed, AssertionError):  # the last one: an error in place of INFO
+            # the last one: an error in place of INFO
+            with suppress(OSError, Closed, AssertionError):
                 client = dial(port, mode)
                 client.connect()
                 found[mode] = {name: value for name, value in client.info.items() if name.startswith("tls_")}

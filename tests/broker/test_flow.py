@@ -70,7 +70,8 @@ def test_slow_consumer_is_closed_and_others_continue(host: Host, any_loop: Any) 
         if hosted.on_loop(lambda: hosted.server.clients.traffic.slow_consumers):
             break
     frames = slow.expect_closed()
-    assert {frame.payload for frame in frames} == {KIB}  # no error: after one, some clients do not connect again
+    # no error: after one, some clients do not connect again
+    assert {frame.payload for frame in frames} == {KIB}
     assert hosted.on_loop(lambda: hosted.server.clients.traffic.slow_consumers) == 1
     assert sender.flush() == []
 
@@ -154,7 +155,8 @@ def test_client_with_unread_replies_is_paused(host: Host, any_loop: Any) -> None
 def test_long_input_is_processed_in_short_turns() -> None:
     """The other connections have their turn in between, and the order of the input stays."""
     rig = Rig(clock=BusyClock())
-    rig.feed(b"CONNECT {}\r\nSUB a workers 1\r\n")  # the messages of a queue group are processed one by one
+    # the messages of a queue group are processed one by one
+    rig.feed(b"CONNECT {}\r\nSUB a workers 1\r\n")
     rig.loop.run()
     session = next(iter(rig.manager.sessions.values()))
     messages = [b"%02d" % number for number in range(100)]

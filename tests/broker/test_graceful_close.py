@@ -113,7 +113,8 @@ def test_requests_that_wait_for_messages_get_a_reply(host: Host) -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.filterwarnings("ignore:parameter 'timeout':DeprecationWarning")  # nats-py passes it to aiohttp
+# nats-py passes it to aiohttp
+@pytest.mark.filterwarnings("ignore:parameter 'timeout':DeprecationWarning")
 @pytest.mark.parametrize("scheme", ["nats", "tls", "ws"])
 @pytest.mark.parametrize("loops", [1, 8])
 async def test_busy_nats_py_loses_no_request(host: Host, tmp_path: Path, scheme: str, loops: int) -> None:

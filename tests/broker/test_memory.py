@@ -21,7 +21,8 @@ from tests.support.server import ServerProcess
 
 MIB = 1 << 20
 MEMORY = 64 * MIB
-GROWTH_MAX = 2 * MEMORY  # the allocator keeps some freed memory; without the limits, the processes need far more
+# the allocator keeps some freed memory; without the limits, the processes need far more
+GROWTH_MAX = 2 * MEMORY
 BLOCK = b"x" * (MIB // 16)
 
 

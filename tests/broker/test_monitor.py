@@ -61,7 +61,7 @@ def test_varz_describes_the_server(monitored: Hosted) -> None:
         "auth_timeout": float, "http_port": int, "start": str, "now": str, "uptime": str, "mem": int,
         "cores": int, "cpu": float, "connections": int, "total_connections": int, "routes": int, "in_msgs": int, "out_msgs": int,
         "in_bytes": int, "out_bytes": int, "slow_consumers": int, "subscriptions": int,
-    }  # fmt: skip
+    }
     assert {name: type(page[name]) for name in kinds} == kinds
     assert (page["connections"], page["in_msgs"], page["out_msgs"], page["subscriptions"]) == (1, 1, 1, 1)
     assert (page["in_bytes"], page["out_bytes"]) == (5, 5), "only payloads, as in nats-server"
@@ -102,7 +102,7 @@ def test_connz_lists_clients_in_pages(monitored: Hosted) -> None:
     assert row["port"] == clients[0].socket.getsockname()[1]
     assert {name: type(row[name]) for name in ("cid", "uptime", "idle", "start", "last_activity", "pending_bytes")} == {
         "cid": int, "uptime": str, "idle": str, "start": str, "last_activity": str, "pending_bytes": int,
-    }  # fmt: skip
+    }
     assert _page(monitored, f"/connz?cid={row['cid']}")["connections"][0]["cid"] == row["cid"]
     assert _page(monitored, "/connz?cid=999999")["connections"] == []
 

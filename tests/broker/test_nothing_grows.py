@@ -17,7 +17,8 @@ from tests.support.census import HIDDEN, census, leaks
 
 THINGS: Final = 40  # of each kind in a round
 TTL_S: Final = 60
-PAUSES_S: Final = (5, 10, 20, 60, 60, 3600, 86_400, 31 * 86_400)  # until everything that is kept for a time is gone
+# until everything that is kept for a time is gone
+PAUSES_S: Final = (5, 10, 20, 60, 60, 3600, 86_400, 31 * 86_400)
 FETCH: Final = {"deliver": "earliest", "config": {"num_msgs": 4, "max_wait_ms": 0, "hold": True}}
 # An InProcessClient and its inbox refer to each other, which a real connection avoids.
 OF_CLIENT: Final = {"InProcessClient", "Subscription", "Presence", "Principal", "Actor", "dict", "list", "method", "tuple"}

@@ -101,4 +101,5 @@ def test_certificates(host: Host, tmp_path: Path, loop: str) -> None:
     files["tls_ca"].write_text("nonsense")
     hosted.on_loop(certificates.reload)
     _connect_with(hosted, new)
-    assert hosted.on_loop(lambda: len(hosted.server.clients.sessions)) >= 3  # no reload has closed a connection
+    # no reload has closed a connection
+    assert hosted.on_loop(lambda: len(hosted.server.clients.sessions)) >= 3

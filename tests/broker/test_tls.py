@@ -128,7 +128,7 @@ CLIENTS: dict[str, Callable[[Authority, Authority], Pair | None]] = {
 @pytest.mark.parametrize("loop", LOOPS)
 def test_only_valid_client_certificates_are_accepted(
     host: Host, authority: Authority, stranger: Authority, server_pair: Pair, kind: str, loop: str
-) -> None:  # fmt: skip
+) -> None:
     hosted = host(loop_factory=LOOPS[loop], **_files(server_pair, authority))
     pair = CLIENTS[kind](authority, stranger)
     client = hosted.dial()

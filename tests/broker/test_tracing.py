@@ -120,7 +120,7 @@ def test_one_trace_survives_a_restart(start_server: MakeServer, collector: Colle
     assert {span.trace_id for span in (sent, stored, processed, work)} == {plan.trace_id}
     assert [span.parent_span_id for span in (sent, stored, processed, work)] == [
         plan.span_id, sent.span_id, sent.span_id, processed.span_id,
-    ]  # fmt: skip
+    ]
     assert _attributes(stored) == {
         "messaging.system.name": "mq9",
         "messaging.operation.name": "send",

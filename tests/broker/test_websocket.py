@@ -83,7 +83,8 @@ async def test_nats_py_works_over_websocket(start_server: MakeServer) -> None:
     sub = await client.subscribe("a.*")
     await client.flush()
     async with asyncio.timeout(TIMEOUT_S):
-        while not sub.pending_msgs:  # in a cluster, another broker may not know the subscription yet
+        # in a cluster, another broker may not know the subscription yet
+        while not sub.pending_msgs:
             await plain.publish("a.b", b"x" * 900_000)
             await plain.flush()
             await client.flush()
@@ -154,7 +155,8 @@ async def test_thousands_of_empty_frames_take_several_turns(start_server: MakeSe
     reader, writer = await asyncio.open_connection("127.0.0.1", int(str(server.websocket_url).rpartition(":")[2]))
     writer.write(UPGRADE)
     connect_frame = b'CONNECT {"verbose":false}\r\nPING\r\n'
-    writer.write(b"\x82" + bytes([0x80 | len(connect_frame)]) + bytes(4) + connect_frame)  # the mask is zero
+    # the mask is zero
+    writer.write(b"\x82" + bytes([0x80 | len(connect_frame)]) + bytes(4) + connect_frame)
     writer.write(b"\x89\x80\0\0\0\0" * 10_000)
     writer.write(b"\x82\x86\0\0\0\0PING\r\n")
     writer.write_eof()
@@ -262,7 +264,8 @@ def test_pushed_messages_wait_for_a_slow_client(hosted: Hosted) -> None:
         client.send(b"SUB $mq9.AI.MAILBOX.MSG.box.* 1\r\n")
         ids = _ids(_read(client))  # the first message; more are on their way
         for _ in range(COUNT):
-            sender.flush()  # an iteration of the event loop, in which the broker could push another window
+            # an iteration of the event loop, in which the broker could push another window
+            sender.flush()
         (session,) = [each for each in hosted.server.clients.sessions.values() if each.subscriptions]
         assert hosted.on_loop(lambda: session.link.pending_bytes) <= 2 * (PUSH_WINDOW_BYTES + SIZE_BYTES)
         assert session.link.out_bytes < COUNT * SIZE_BYTES

@@ -111,7 +111,7 @@ def test_all_formats_publish_the_same_fields(more: dict[str, str]) -> None:
         **shown, "prompt": "secret", "mcpServers": {"x": {"env": {"KEY": "secret"}}}, "unknown": "secret",
         "provider": {"name": "x", "api_key": "secret"}, "skills": [{"name": "sort", "instructions": "secret"}],
         "tools": ["Read", {"type": "mcp", "url": "https://example.org/secret"}],
-    }  # fmt: skip
+    }
     toml = "\n".join(f"{key} = " + json.dumps(value, separators=(",", "=")) for key, value in agent.items())
     files = {"a.json": json.dumps(agent), "a.jsonl": json.dumps(agent), "a.yaml": yaml.dump(agent), "a.toml": toml}
     files |= {"a.md": f"---\n{yaml.dump(agent)}---\nsecret", "b.yaml": json.dumps(agent), "": json.dumps([agent])}
@@ -333,7 +333,7 @@ ALIASES = "a: &a [word]\n" + "".join(f"{x}: &{x} [{','.join([f'*{y}'] * 32)}]\n"
         ("a: " + "[" * 1000, "a.yaml", "too many levels"),
         ("a: !!python/object:os.system x", "a.yaml", "constructor"),
     ],
-)  # fmt: skip
+)
 def test_unreadable_document_has_a_reason(text: str, path: str, reason: str) -> None:
     with pytest.raises(ValueError, match=r".") as raised:
         definitions(text, path)

@@ -189,7 +189,8 @@ def test_official_sdk_and_mq9_verify_each_other(algorithm: str) -> None:
     create_signature_verifier(lambda *_: key.public_key(), [algorithm])(ParseDict(ours, AgentCard()))
     assert _is_verified(json.loads(json.dumps(agent_card_to_dict(ParseDict(ours, AgentCard())))), key)
     signer = create_agent_card_signer(key, {"alg": algorithm, "kid": "1", "jku": None})
-    assert not _is_verified(MessageToDict(signer(ParseDict(FULL_CARD, AgentCard()))), key)  # it omits `key` and `tls`
+    # it omits `key` and `tls`
+    assert not _is_verified(MessageToDict(signer(ParseDict(FULL_CARD, AgentCard()))), key)
     assert _is_verified(json.loads(json.dumps(agent_card_to_dict(signer(ParseDict(WITH_BEARER, AgentCard()))))), key)
     theirs = signer(ParseDict(WITH_SCOPES, AgentCard()))
     assert _is_verified(MessageToDict(theirs), key)

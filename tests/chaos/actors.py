@@ -203,8 +203,10 @@ class Consumer(Actor):
         self.group = group
         self.limit = limit
         self.received = 0
-        self.redelivered: list[str] = []  # messages that it received after the reply to their acknowledgement
-        self.is_drained = False  # the last FETCH was empty and no other is in flight: this member has no lease
+        # messages that it received after the reply to their acknowledgement
+        self.redelivered: list[str] = []
+        # the last FETCH was empty and no other is in flight: this member has no lease
+        self.is_drained = False
 
     def on_connected(self, connection: ClientConnection) -> None:
         super().on_connected(connection)
@@ -306,7 +308,8 @@ class Editor(Actor):
         self.count = count
         self.number = 0
         self.busy = False
-        self.stored: dict[str, int] = {}  # acknowledged messages without a key that are not deleted: name -> id
+        # acknowledged messages without a key that are not deleted: name -> id
+        self.stored: dict[str, int] = {}
 
     def on_connected(self, connection: ClientConnection) -> None:
         super().on_connected(connection)

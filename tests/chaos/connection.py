@@ -144,7 +144,8 @@ class ClientConnection(asyncio.Protocol):
         elif verb == b"PONG" and not self.ready.done():
             self.ready.set_result(None)
         elif verb == b"-ERR" and b"no clients are served here now" in line:
-            if not self.ready.done():  # otherwise an isolated broker closes this connection like all others
+            # otherwise an isolated broker closes this connection like all others
+            if not self.ready.done():
                 self.ready.set_exception(ConnectionRefusedError(line.decode()))
         elif verb == b"-ERR" and b"Slow Consumer" not in line:
             raise AssertionError(line)

@@ -87,7 +87,8 @@ class History:
         self.rejections: dict[str, int] = defaultdict(int)  # by error code
         self.acknowledged = 0  # SENDs
         self.acks = 0  # ACKs with a reply; this number is also the clock of `acked_at`
-        self.acked_at: dict[Group, dict[int, int]] = defaultdict(dict)  # by group: message id -> value of `acks`
+        # by group: message id -> value of `acks`
+        self.acked_at: dict[Group, dict[int, int]] = defaultdict(dict)
 
     def on_request(self, reply_subject: bytes, request: Request) -> None:
         self.requests[reply_subject] = request
@@ -111,12 +112,15 @@ class Guarantees:
     """What the server has guaranteed by its replies. A request without a reply may have had an effect."""
 
     def __init__(self, requests: Mapping[bytes, Request], replies: Mapping[bytes, Any]) -> None:
-        self.sends: dict[str, dict[str, set[int]]] = defaultdict(dict)  # mailbox -> name -> ids in the replies
+        # mailbox -> name -> ids in the replies
+        self.sends: dict[str, dict[str, set[int]]] = defaultdict(dict)
         self.acked: dict[Group, set[int]] = defaultdict(set)
         self.maybe_acked: dict[Group, set[int]] = defaultdict(set)
         self.first_ids: dict[Group, int] = {}
-        self.maybe_created: set[Group] = set()  # no reply to the first FETCH: the group may begin anywhere
-        self.keys: dict[Group, tuple[int, int]] = {}  # (mailbox, key) -> (last acknowledged, last sent) number
+        # no reply to the first FETCH: the group may begin anywhere
+        self.maybe_created: set[Group] = set()
+        # (mailbox, key) -> (last acknowledged, last sent) number
+        self.keys: dict[Group, tuple[int, int]] = {}
         self.deleted: set[Group] = set()  # (mailbox, name)
         self.maybe_deleted: set[Group] = set()
         self.agents: dict[str, bool | None] = {}  # agent -> is registered; None: unknown
@@ -153,8 +157,10 @@ class Content:
     messages: dict[str, list[tuple[int, str]]] = field(default_factory=dict)
     offered: dict[str, list[int]] = field(default_factory=dict)  # "mailbox group" -> ids
     agents: list[str] | None = None  # None: not read
-    resent: dict[str, int] = field(default_factory=dict)  # "mailbox name" -> id in the reply to the second SEND
-    rejected: dict[str, str] = field(default_factory=dict)  # "mailbox group" -> error code that ended the reading
+    # "mailbox name" -> id in the reply to the second SEND
+    resent: dict[str, int] = field(default_factory=dict)
+    # "mailbox group" -> error code that ended the reading
+    rejected: dict[str, str] = field(default_factory=dict)
 
 
 def compare(guarantees: Guarantees, content: Content) -> Result:
@@ -238,7 +244,8 @@ def _compare_group(result: Result, guarantees: Guarantees, content: Content, pla
     known = acked | guarantees.maybe_acked[group] | set(offered)
     first_id = guarantees.first_ids.get(group, 0)
     if not first_id and group in guarantees.maybe_created:
-        first_id = min(known, default=0)  # the first FETCH was committed, but the fault came before its reply
+        # the first FETCH was committed, but the fault came before its reply
+        first_id = min(known, default=0)
     for msg_id in offered:
         if msg_id < first_id:
             result.add_error("redelivered", f"{place}: it began at {first_id} and now gets {msg_id}")

@@ -13,7 +13,8 @@ Call = Callable[[str, Any, dict[str, str] | None], dict[str, Any]]
 
 READER = "reader"
 RESENDS = 20  # per mailbox
-PARTIAL_REPLIES_MAX = 20  # a reply of DISCOVER says that it is partial if a broker needs more than a second
+# a reply of DISCOVER says that it is partial if a broker needs more than a second
+PARTIAL_REPLIES_MAX = 20
 LEASE_S = 30  # of a FETCH without `ack_wait_ms`
 
 

@@ -17,7 +17,8 @@ from tests.chaos.result import report
 
 DUE = 20_000
 LONG_DUE = int(os.environ.get("MQ9_TEST_TIMERS", "1000000"))
-PER_MAILBOX = 250  # just below the number that one timer promotes at once: many timers with much work each
+# just below the number that one timer promotes at once: many timers with much work each
+PER_MAILBOX = 250
 TURNS_OF_A_SEND = 4
 SLACK = 300  # the last step may exceed the limit, and the SEND itself counts
 TURNS_MAX = 100_000

@@ -19,7 +19,8 @@ from tests.support.server import AGENT_KEY, ServerProcess
 
 ROOT = Path(__file__).parents[2]
 COMMAND = [sys.executable, "-m", "mq9.cli"]
-NO_DIRECTORY = str(ROOT / "no-such-directory")  # so that the tests do not use the contexts of the developer
+# so that the tests do not use the contexts of the developer
+NO_DIRECTORY = str(ROOT / "no-such-directory")
 TIMEOUT_S = 60  # only a failing test reaches it
 
 
@@ -65,7 +66,8 @@ class Cli:
 
     def __call__(self, *arguments: str, stdin: str | bytes = b"", **env: str) -> Result:
         data = stdin.encode() if isinstance(stdin, str) else stdin
-        if env or split_secrets(arguments)[1]:  # Python reads some variables only when it starts, and secrets need a restart
+        # Python reads some variables only when it starts, and secrets need a restart
+        if env or split_secrets(arguments)[1]:
             done = subprocess.run(
                 [*COMMAND, *arguments], input=data, capture_output=True, env={**self.env, **env}, timeout=TIMEOUT_S, check=False
             )

@@ -19,7 +19,7 @@ PROCESSES = multiprocessing.get_context("forkserver")
 LATE_MODULES = (
     "mq9.client.client", "mq9.client.data.keys", "mq9.access.policy", "mq9.cards.download", "mq9.cli.agent_load",
     "mq9.cli.message_import", "anyio._backends._asyncio", "encodings.idna",
-)  # fmt: skip
+)
 PROCESSES.set_forkserver_preload([__name__, *(f"mq9.cli.{module}" for module in MODULES.values()), *LATE_MODULES])
 STREAMS = ("stdin", "stdout", "stderr")
 

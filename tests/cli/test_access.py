@@ -106,7 +106,8 @@ def test_list_and_explain_use_the_groups_of_the_user(operator: Cli) -> None:
 def test_errors_say_what_to_do(operator: Cli, document: Path) -> None:
     before = document.read_text()
     for arguments, code, advice in (
-        ("grant add anna may manage", 1, "Write it in single quotes"),  # the shell has replaced $access
+        # the shell has replaced $access
+        ("grant add anna may manage", 1, "Write it in single quotes"),
         ("grant remove anna may send x", 1, "`mq9 grant list` shows all"),
         ("grant explain anna read x", 1, "the operations are send, receive"),
         ("grant explain anna send x --ip 10.1", 2, "--ip"),
@@ -124,7 +125,7 @@ def test_operator_learns_that_access_control_is_off(cli: Cli) -> None:
     done = cli("user", "list")
     assert (done.code, done.err) == (
         4, "error: not allowed: access control is off; docs/run/access.md explains how to turn it on (FORBIDDEN)\n"
-    )  # fmt: skip
+    )
 
 
 def test_topic_in_a_grant_warns(operator: Cli) -> None:

@@ -157,7 +157,8 @@ def test_import_reads_all_pages_of_an_mcp_registry(cli: Cli) -> None:
     with _website(answers) as url:
         done = cli.ok("agent", "load", f"{url}/v0.1/servers?limit=1", "--allow-private", "--json")
         assert done.json == {"registered": 2}
-        assert cli("agent", "load", f"{url}/v0.1/servers").code == 4  # 127.0.0.1 is not a public address
+        # 127.0.0.1 is not a public address
+        assert cli("agent", "load", f"{url}/v0.1/servers").code == 4
     assert {"io.example/a", "io.example/b"} <= set(_names(cli, "ls"))
 
 

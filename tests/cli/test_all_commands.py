@@ -17,8 +17,8 @@ from tests.support.server import ServerProcess
 
 # They run a server, or use only files and programs of this machine.
 LOCAL = (
-    "server", "broker", "meta", "cluster up", "cluster down", "cluster backup", "backup", "restore", "verify", "repair",
-    "key ", "context ", "grant convert", "errors ", "version", "agent sign",
+    "server", "broker", "meta", "cluster up", "cluster down", "cluster backup", "backup", "restore",
+    "verify", "repair", "key ", "context ", "grant convert", "errors ", "version", "agent sign",
 )  # fmt: skip
 
 

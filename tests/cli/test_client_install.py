@@ -108,7 +108,7 @@ def test_access_commands_need_no_server_package(start_server: MakeServer, tmp_pa
     "command",
     ["server", "broker --node-id a --meta b:1", "meta", "cluster up", "cluster up --detach", "cluster status", "check cluster",
      "verify ."],
-)  # fmt: skip
+)
 @pytest.mark.slow
 def test_server_command_names_the_missing_packages(command: str, tmp_path: Path) -> None:
     (tmp_path / "data.mdb").touch()  # for `verify`

@@ -274,7 +274,7 @@ def test_other_brokers_take_over_from_a_killed_broker(tmp_path: Path) -> None:
     up = start(
         tmp_path / "cluster", "--no-restart", nodes=3,
         MQ9_META_HEARTBEAT_S="0.2", MQ9_META_LEASE_S="2", MQ9_EMBEDDING="none", MQ9_DISK_RESERVE="0",
-    )  # fmt: skip
+    )
     one, two, three = load(up.directory).client_urls.values()
     boxes = [f"box{number}" for number in range(4)]
     for box in boxes:
@@ -405,7 +405,8 @@ def test_status_shows_meta_nodes_brokers_and_slots(three: Up) -> None:
     assert sum(broker["follows"] for broker in status["brokers"]) == 2 * SLOTS
     assert all(sorted(slot["in_sync"]) == ["b1", "b2", "b3"] for slot in status["slots"])
     lines = three.ok("cluster", "status").lines
-    upgrade = f"feature level {FEATURE_LEVEL} waits until brokers b1, b2, b3 run the new release"  # they have named no level
+    # they have named no level
+    upgrade = f"feature level {FEATURE_LEVEL} waits until brokers b1, b2, b3 run the new release"
     assert lines[0] == f"healthy: 3 brokers serve {SLOTS} slots with 3 replicas each; {upgrade}"
     assert lines[1].startswith("meta1\t127.0.0.1:")
     assert lines[2].startswith("b1\talive\tb1:2\tb1:1\t-\t")

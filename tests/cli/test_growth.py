@@ -212,11 +212,12 @@ def test_cluster_up_passes_settings_to_its_brokers(tmp_path: Path) -> None:
     options = {
         "data-dir": tmp_path / "data", "nodes": 2, "meta": 1, "slots": 4, "config": tmp_path / "mq9.toml", "ws-port": 0,
         "tls-cert": certificate.cert, "tls-key": certificate.key, "access-file": tmp_path / "users", "port": 0,
-    }  # fmt: skip
+    }
     flags = [f"--{name}={value}" for name, value in options.items()]
     with started(tmp_path / "log", "cluster", "up", *flags, MQ9_HOST="127.0.0.2", MQ9_METRICS_PORT="0") as up:
         *brokers, _ = lines_until_ready(up)
-        assert not re.search(r"127\.0\.0\.2|metrics=", "".join(brokers))  # these variables are for one server
+        # these variables are for one server
+        assert not re.search(r"127\.0\.0\.2|metrics=", "".join(brokers))
         assert len({*re.findall(r"(?:kafka=|websocket=wss://)(\S+)", "".join(brokers))}) == 4
         cli, tls = Cli(brokers[1].split()[1]), ["--tls-ca", str(certificate.ca), "--timeout", "60"]
         cli.ok("mailbox", "create", "orders", *tls)

@@ -22,7 +22,8 @@ from tests.support.server import ServerProcess
 TOKEN = "the token of the operator"
 DOCUMENT = "anna may manage $mailboxes\n"
 pytestmark = pytest.mark.server(token=TOKEN)
-KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))  # a constant, because the seed is in names of tests
+# a constant, because the seed is in names of tests
+KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
 SEED = encoded(bytes([18 << 3 | USER >> 5, (USER & 31) << 3]) + KEY.private_bytes_raw())
 NKEY = encoded(bytes([USER]) + KEY.public_key().public_bytes_raw())
 

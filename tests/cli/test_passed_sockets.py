@@ -20,7 +20,9 @@ from tests.support.ports import free_ports, prepare_cluster
 from tests.support.process import Process
 from tests.support.raw import RawClient
 
-CLIENTS = 20  # each has a mailbox. The chance that the kernel gives all of them to the right worker is one in a million
+# each has a mailbox. The chance that the kernel gives all of them to the right worker is one in a
+# million
+CLIENTS = 20
 
 
 def cluster_page(port: int) -> dict[str, Any]:
@@ -62,7 +64,8 @@ def test_no_request_is_forwarded_in_the_end(tmp_path: Path) -> None:
         assert ready is not None, server.log
         server.drain_output()
         monitors = [int(flags[5]), json.loads((data / "cluster.json").read_text())["brokers"]["broker2"]["monitor"]]
-        asyncio.run(until("both workers to lead", partial(all_lead, monitors), 60))  # earlier clients would move much later
+        # earlier clients would move much later
+        asyncio.run(until("both workers to lead", partial(all_lead, monitors), 60))
         clients = {b"box%d" % number: stack.enter_context(proxied(int(ready[2]))) for number in range(CLIENTS)}
         for box, client in clients.items():
             client.connect(auth_token="s3cret", verbose=False)
@@ -71,7 +74,8 @@ def test_no_request_is_forwarded_in_the_end(tmp_path: Path) -> None:
         while forwarded - before >= CLIENTS:  # the workers send a few requests of their own
             number = next(numbers)
             for box, client in clients.items():
-                client.send(b"PUB $mq9.AI.MSG.DONE.%b.none 0\r\n\r\n" % box * 40)  # cheap requests, which change nothing
+                # cheap requests, which change nothing
+                client.send(b"PUB $mq9.AI.MSG.DONE.%b.none 0\r\n\r\n" % box * 40)
                 exchange(client, box, number)
             before, forwarded = forwarded, sum(cluster_page(port)["forwarded"] for port in monitors)
         assert sum(cluster_page(port)["moved_connections"] for port in monitors) in range(1, CLIENTS + 1)

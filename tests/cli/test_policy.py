@@ -70,7 +70,8 @@ def test_file_is_tested_without_a_broker(offline: Cli, document: Path, tmp_path:
     assert offline.ok(*test, "-", "--to", "hr.in", "--json", stdin=CARD).json["findings"] == {"card": 1}
     assert "cannot read" in offline(*test, "missing", "--to", "hr.in").err
     assert "--to" in offline(*test, str(file)).err
-    for words in ("card=reject", "check"):  # the second one is what the shell leaves of `check > card=reject`
+    # the second one is what the shell leaves of `check > card=reject`
+    for words in ("card=reject", "check"):
         assert "single quotes" in offline("policy", "add", words).err
 
 

@@ -117,7 +117,8 @@ async def test_letter_stays_if_its_task_cannot_be_resumed(clocked: MemoryServer)
     async with mq9.connect(clocked.url) as client:
         shop = await Shop(client).open()
         for items in (["tea"], ["cup", "pot"]):
-            await client.command("MAILBOX.PURGE", "shop", fields={"what": "tasks"})  # the letter of the first one stays
+            # the letter of the first one stays
+            await client.command("MAILBOX.PURGE", "shop", fields={"what": "tasks"})
             for item in items:
                 await client.submit("shop", item)
             await shop.work(is_down=True)

@@ -46,7 +46,7 @@ FILE: Final = bytes(range(256)) * 10_000
 BROKERS: Final = ("broker1", "broker2", "broker3")
 _SETTINGS: Final = {name: value for name, value in SETTINGS.items() if "PORT" not in name} | {
     "MQ9_TOKEN": TOKEN, "MQ9_META_DISK_RESERVE": "0",
-}  # fmt: skip
+}
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -151,7 +151,8 @@ class Original(NamedTuple):
     def check(self, at: Running, folder: Path) -> None:
         assert read(at.anna) == self.content
         asyncio.run(_check_more(at, folder))
-        assert use(at.anna, self.fence) | {"quota": 0} == self.use | {"quota": 0}  # each broker counts its own mailboxes
+        # each broker counts its own mailboxes
+        assert use(at.anna, self.fence) | {"quota": 0} == self.use | {"quota": 0}
 
 
 def make_original(folder: Path, *flags: str) -> Original:
@@ -159,7 +160,8 @@ def make_original(folder: Path, *flags: str) -> Original:
     with running(data, "cluster", "up", "--meta", "1", *flags) as at:
         asyncio.run(_fill_more(at, folder))
         fence = asyncio.run(fill(at.anna))
-    with running(data, "cluster", "up", "--meta", "1", *flags) as at:  # the stop has stored what was only in memory
+    # the stop has stored what was only in memory
+    with running(data, "cluster", "up", "--meta", "1", *flags) as at:
         cli.ok("backup", str(data), str(folder / "whole"))
         names = {name: name for name in load(data).brokers} | {"meta1": "meta"}
         commands = [[*COMMAND, "backup", str(data / name), str(folder / "parts" / part)] for name, part in names.items()]

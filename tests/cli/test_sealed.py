@@ -42,7 +42,8 @@ def test_messages(cli: Cli, box: str, keys: Keys) -> None:
     cli.ok("send", box, "confidential", "--seal-for", "translator", *planner)
     other = cli.ok("fetch", box, "--group", "g", "--ack", "--raw", *planner)
     assert (other.out, "cannot be opened" in other.err) == ("", True)
-    opened = cli.ok("fetch", box, "--group", "g", "--json", *translator).json  # the first command has not acknowledged it
+    # the first command has not acknowledged it
+    opened = cli.ok("fetch", box, "--group", "g", "--json", *translator).json
     assert (opened["payload"], opened["sender"]) == ("confidential", "planner")
     exported = cli.ok("mailbox", "export", box, *translator)
     assert "confidential" not in exported.out

@@ -21,7 +21,7 @@ from tests.support.server import Ready, parse_ready
 FREE = [
     "--port", "0", "--monitor-port", "-1", "--embedding", "none", "--lame-duck-grace-s", "0.05", "--lame-duck-close-s", "0.05",
     "--disk-reserve", "0",
-]  # fmt: skip
+]
 
 
 @contextmanager

@@ -56,7 +56,8 @@ def test_value_of_a_signal_is_read_like_an_answer(words: bytes, value: object) -
 @pytest.mark.slow
 def test_person_follows_steps_and_sends_a_signal(cli: Cli, box: str, tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(SHOP)
-    task = cli.ok("task", "submit", box, "tea").out.strip().replace(box.partition("~")[0], box)  # only a receiver gets results
+    # only a receiver gets results
+    task = cli.ok("task", "submit", box, "tea").out.strip().replace(box.partition("~")[0], box)
     with running(cli, "work", f"{tmp_path}/shop.py:shop", "--mailbox", box), running(cli, "task", "watch", task) as watch:
         watched = read_until(watch.stdout, "waiting: waits for the signal")
         shown = cli.ok("task", "show", task).out
@@ -199,7 +200,8 @@ async def test_cleanup_is_not_exported_and_its_dead_letter_cleans_up(clocked: Me
 @pytest.mark.slow
 def test_bad_release_is_found_paused_and_rolled_back(cli: Cli, box: str, tmp_path: Path) -> None:
     good, bad = (f"{tmp_path}/{name}.py:released_shop" for name in ("good_shop", "bad_shop"))
-    source = SHOP.replace("def shop", "def released_shop")  # agent names are unique on the shared server
+    # agent names are unique on the shared server
+    source = SHOP.replace("def shop", "def released_shop")
     (tmp_path / "good_shop.py").write_text(source)
     (tmp_path / "bad_shop.py").write_text(source.replace("def write(topic)", "def write(topic) -> int"))
     task = cli.ok("task", "submit", box, "tea").out.strip().replace(box.partition("~")[0], box)

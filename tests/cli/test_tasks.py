@@ -90,7 +90,7 @@ def test_operator_finds_mailboxes_and_tasks_everywhere(start_server: MakeServer)
     server = start_server(monitor_port=0)
     cli, raw, tasks = Cli(server.url), server.raw(), {}
     for box, state, text in (("a.trip", "input-required", "Which DAY?"), ("b.trip", "input-required", "Which day, again?"),
-                             ("c.trip", "input-required", "Which hotel?"), ("other", "failed", "no city")):  # fmt: skip
+                             ("c.trip", "input-required", "Which hotel?"), ("other", "failed", "no city")):
         raw.call(b"$mq9.AI.MAILBOX.CREATE", {"name": box, "public": box == "b.trip"})
         task = raw.call(f"$mq9.AI.MSG.SEND.{box}".encode(), b"x", headers={"mq9-task": "new"})["task"]
         fetch = {"group_name": "g", "deliver": "earliest", "config": {"fence": True}}

@@ -83,7 +83,8 @@ def test_two_tenants_run_one_program_and_are_removed(operator: Cli, server: Serv
     for name in keys:
         removed = operator.ok("tenant", "rm", name, "--yes", "--json").json
         assert removed.pop("routing decisions")
-        assert removed == {"removed": name, "agents": 4, "mailboxes": 5, "streams": 1}  # with the two stopped agents
+        # with the two stopped agents
+        assert removed == {"removed": name, "agents": 4, "mailboxes": 5, "streams": 1}
     assert operator.ok("mailbox", "ls", "--all", "--json").json["mailboxes"] == []
     assert document.read_text() == DOCUMENT
 

@@ -112,7 +112,7 @@ def _loaded_by(*arguments: str) -> set[str]:
 HEAVY = {
     "asyncio", "nats", "msgspec", "lmdb", "aiohttp", "uvloop", "numpy", "broker_node", "mq9.client.client", "mq9.storage",
     "mq9.access",
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("arguments", [["send", "--help"], ["user", "add", "--help"], ["server", "--help"], ["version"]])

@@ -162,7 +162,7 @@ def test_answers_have_the_type_of_their_question() -> None:
         (b"false\n", None, [], "", False), (b"false", "text", [], "", "false"), (b"false", None, [], "string", "false"),
         (b"no", None, [], "", b"no"), (b"No", None, [], "boolean", False), (b"no", None, ["yes", "no"], "", "no"),
         (b"5", None, [], "", b"5"), (b"5", None, [], "integer", 5), (b"5", None, [5, 6], "", 5), (b"5", None, ["5"], "", "5"),
-    ):  # fmt: skip
+    ):
         assert repr(answer_value(words, kind, SimpleNamespace(id=".3", choices=choices, type=wanted))) == repr(value)
 
 

@@ -41,7 +41,7 @@ limit anna mailboxes=16
 SETTINGS: Final = {
     "MQ9_PORT": "0", "MQ9_MONITOR_PORT": "-1", "MQ9_EMBEDDING": "none", "MQ9_DISK_RESERVE": "0", "MQ9_ARCHIVE_AFTER_S": "0",
     "MQ9_AUDIT_RETENTION_S": "86400", "MQ9_LAME_DUCK_GRACE_S": "0.05", "MQ9_LAME_DUCK_CLOSE_S": "0.05",
-}  # fmt: skip
+}
 
 
 pytestmark = pytest.mark.timeout(300)
@@ -126,7 +126,8 @@ async def _read(url: str) -> dict[str, Any]:
         found["agents"] = sorted(agent["name"] for agent in agents)
         for box in (*BOXES, "dead.letters", "session"):
             info = await client.mailbox_info(box)
-            groups = tuple(replace(group, used_at=0) for group in info.groups)  # reading them is a use
+            # reading them is a use
+            groups = tuple(replace(group, used_at=0) for group in info.groups)
             found[box] = await client.query(box, limit=1000), replace(info, groups=groups), await client.task_list(box)
     return found
 

@@ -46,7 +46,8 @@ def check(server: Process) -> str:
         cli.ok("send", box, "before")
     with os.fdopen(os.pidfd_open(processes[-1])) as worker:
         os.kill(processes[-1], signal.SIGKILL)
-        with selectors.DefaultSelector() as ended:  # until its end, its socket accepts connections, and then resets them
+        # until its end, its socket accepts connections, and then resets them
+        with selectors.DefaultSelector() as ended:
             ended.register(worker, selectors.EVENT_READ)
             assert ended.select(60)
     for box in BOXES:
@@ -73,7 +74,8 @@ def test_workers_share_a_port_and_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:parameter 'timeout':DeprecationWarning")  # nats-py passes it to aiohttp
+# nats-py passes it to aiohttp
+@pytest.mark.filterwarnings("ignore:parameter 'timeout':DeprecationWarning")
 def test_workers_with_certificates_for_clients(tmp_path: Path) -> None:
     """NATS and WebSocket clients need a certificate on each connection, whichever worker gets it."""
     authority = Authority(tmp_path / "authority")

@@ -21,7 +21,8 @@ class Proxy:
         self._links: set[_Link] = set()
         self.lose_replies = False  # drops the data of the server on all connections
         self.lose_requests = False  # the same for the data of the clients
-        self.lose_from: tuple[bytes, ...] = ()  # the first reply with one of these texts sets `lose_replies`
+        # the first reply with one of these texts sets `lose_replies`
+        self.lose_from: tuple[bytes, ...] = ()
         self.lose_requests_from: tuple[bytes, ...] = ()  # the same for requests
         self.dropped = bytearray()
         self.has_dropped = asyncio.Event()
@@ -88,7 +89,8 @@ class _Link:
                 self._copy(self._reader, writer, from_server=False), self._copy(reader, self._writers[0], from_server=True)
             )
         except OSError:
-            pass  # the server does not run or has closed the connection: close that of the client too
+            # the server does not run or has closed the connection: close that of the client too
+            pass
         finally:
             self.close()
             self._ended.set()

@@ -64,7 +64,8 @@ class ScriptedServer:
         with suppress(ConnectionError):
             while data := await reader.read(65536):
                 for frame in parser.feed(data):
-                    if not (isinstance(frame, Publish) and frame.subject.startswith(b"$mq9.AI.WAIT.END.")):  # it has no reply
+                    # it has no reply
+                    if not (isinstance(frame, Publish) and frame.subject.startswith(b"$mq9.AI.WAIT.END.")):
                         self._answer(frame, writer)
         self._writers.discard(writer)
         writer.close()

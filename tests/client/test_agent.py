@@ -126,7 +126,8 @@ async def test_only_programs_with_the_key_read_the_mail_of_an_agent(
             await other.agent(name).__aenter__()
         async with other.agent(name, key="secret") as second:
             assert (await second.receive()).text == "one"
-        assert [message.text for message in await other.query(me.address)] == ["one"]  # a part of the same program
+        # a part of the same program
+        assert [message.text for message in await other.query(me.address)] == ["one"]
         await client.mailbox_remove(found)
 
 
@@ -190,7 +191,8 @@ async def test_agent_keeps_the_mail_of_earlier_releases(client: mq9.Client, name
     for _ in range(2):
         async with client.agent(name) as me:
             assert (me.address, [message.text for message in await client.query(earlier)]) == (earlier, ["old"])
-    async with client.agent(name.replace(" ", "-")) as other:  # earlier releases gave it the same mailbox
+    # earlier releases gave it the same mailbox
+    async with client.agent(name.replace(" ", "-")) as other:
         assert other.address == address_of(other.name)
         await client.mailbox_remove(other.address)
     async with client.agent(earlier) as named:  # its own address belongs to the first agent

@@ -229,7 +229,8 @@ async def test_agent_register_report_discover_unregister(client: mq9.Client) -> 
     name = "client.test.translator"
     await client.agent_register({"name": name, "payload": "translates quixotically between languages", "tags": ["client-test"]})
     await client.agent_report({"name": name, "status": "busy", "report_info": "3 of 7"})
-    found = await client.agent_discover("quixotically", tags=["client-test"], limit=5)  # without the agents of other tests
+    # without the agents of other tests
+    found = await client.agent_discover("quixotically", tags=["client-test"], limit=5)
     assert [agent["name"] for agent in found] == [name]
     assert found.total == 1
     assert found[0]["mailbox"] == name

@@ -16,7 +16,7 @@ def test_constructor_matches_the_published_sdk() -> None:
     parameters = inspect.signature(Mq9Client).parameters
     assert {name: parameter.default for name, parameter in parameters.items()} == {
         "server": inspect.Parameter.empty, "request_timeout": 5.0, "reconnect_attempts": 5, "reconnect_delay": 2.0,
-    }  # fmt: skip
+    }
     with pytest.raises(TypeError):
         Mq9Client()  # type: ignore[call-arg]
 

@@ -161,7 +161,8 @@ async def test_manual_acknowledgement(client: mq9.Client, box: mq9.Mailbox) -> N
         async for message in consumer:
             if message.msg_id == 1:
                 await message.ack()
-                assert (await _lag(client, box))[0] == 2  # the acknowledgement is durable when ack returns
+                # the acknowledgement is durable when ack returns
+                assert (await _lag(client, box))[0] == 2
             elif message.msg_id == 2 and message.deliveries == 1:
                 await message.nack()
             elif message.msg_id == 3:

@@ -75,7 +75,7 @@ async def test_invalid_delay_raises_invalid_header(client: mq9.Client, box: mq9.
 async def test_misspelt_argument_raises_type_error(client: mq9.Client, box: mq9.Mailbox) -> None:
     calls: list[Callable[..., Awaitable[object]]] = [
         partial(client.send, box, b"x"), partial(client.fetch, box), client.mailbox_create, client.agent_discover,
-    ]  # fmt: skip
+    ]
     for call in calls:
         with pytest.raises(TypeError, match="unexpected keyword argument 'prioritty'"):
             await call(prioritty="urgent")

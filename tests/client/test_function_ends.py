@@ -74,7 +74,8 @@ async def test_async_functions(client: mq9.Client, box: mq9.Mailbox) -> None:
 
     async with asyncio.timeout(DEADLINE_S), client.work(box, run) as worker:
         tasks = []
-        for index in range(len(functions)):  # one at a time: a slow worker returns a message that waits, which is an attempt too
+        # one at a time: a slow worker returns a message that waits, which is an attempt too
+        for index in range(len(functions)):
             tasks.append(await client.submit(box, index))
             assert await tasks[-1].result() == "done"
         assert worker.is_running

@@ -142,4 +142,5 @@ async def test_agent_whose_worker_has_failed_is_not_online(client: mq9.Client) -
         async with client.work(agent.name, echo):
             assert await status_of(client, agent) == "online"
             assert await (await client.submit(agent.address, "hello")).result() == "hello"
-        assert await status_of(client, agent) == "online"  # the program itself has ended this worker
+        # the program itself has ended this worker
+        assert await status_of(client, agent) == "online"

@@ -122,7 +122,8 @@ def test_message_acknowledged_during_a_fetch_is_not_new() -> None:
     inflight.on_acknowledged([1])
     assert _add(inflight, [1, 2]) == [2]
     inflight.on_fetch_sent()
-    assert _add(inflight, [1]) == [1]  # this FETCH was sent after the acknowledgement, so it is a new delivery
+    # this FETCH was sent after the acknowledgement, so it is a new delivery
+    assert _add(inflight, [1]) == [1]
 
 
 def test_lost_message_can_be_delivered_again() -> None:
@@ -177,7 +178,8 @@ def test_message_that_was_acknowledged_too_late_is_known() -> None:
     inflight.on_ack_rejected(finished, is_finished=True)
     inflight.on_ack_rejected(rejected, is_finished=False)
     assert _add(inflight, [1, 2]) == [1, 2]
-    other = Message(1, b"", Priority.NORMAL, 0, create_time_ms=5)  # a new mailbox with the same address uses the ids again
+    # a new mailbox with the same address uses the ids again
+    other = Message(1, b"", Priority.NORMAL, 0, create_time_ms=5)
     assert [inflight.is_finished(message) for message in (rejected, finished, finished)] == [False, True, False]
     inflight.on_ack_rejected(finished, is_finished=True)
     assert not inflight.is_finished(other)

@@ -57,7 +57,8 @@ def _connect_and_send(client: mq9.Client, mailbox: str, number: int) -> None:
     asyncio.run(send())
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # Python 3.12 and later: this is what the test is about
+# Python 3.12 and later: this is what the test is about
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_processes_can_use_a_connected_client(shared_server: ServerProcess) -> None:
     with mq9.connect_sync(shared_server.url) as client:
         mailbox = client.mailbox_create()
@@ -234,7 +235,7 @@ with mq9.connect_sync(sys.argv[1]) as client:
         LOOP.format(wait="await asyncio.sleep(1)", after="await message.ack(); break"), SYNC_LOOP.format(after=""),
     ],
     ids=["async", "blocking", "break", "sync"],
-)  # fmt: skip
+)
 @pytest.mark.slow
 def test_signal_lets_a_loop_finish_its_message(
     shared_server: ServerProcess, tmp_path: Path, program: str, number: signal.Signals
@@ -271,7 +272,7 @@ SYNC_RECEIVE_LOOP = SYNC_LOOP.replace(
         RECEIVE_LOOP.format(wait="await asyncio.sleep(1)", after="break"), SYNC_RECEIVE_LOOP.format(after=""),
     ],
     ids=["async", "ack", "break", "sync"],
-)  # fmt: skip
+)
 @pytest.mark.slow
 def test_sigterm_lets_a_receive_loop_finish(shared_server: ServerProcess, tmp_path: Path, program: str) -> None:
     test_signal_lets_a_loop_finish_its_message(shared_server, tmp_path, program, signal.SIGTERM)
@@ -383,7 +384,8 @@ def test_second_signal_returns_the_message_at_once(
         with pytest.raises(StartError) as end:  # this is how the output ends
             pytest.fail(worker.read_line())
         assert end.value.code == (0 if number == signal.SIGTERM else -signal.SIGINT)
-        assert client.receive(mailbox, timeout_s=DEADLINE_S).deliveries == 1  # a lost lease would count as an attempt
+        # a lost lease would count as an attempt
+        assert client.receive(mailbox, timeout_s=DEADLINE_S).deliveries == 1
 
 
 def test_program_can_handle_ctrl_c(shared_server: ServerProcess, tmp_path: Path) -> None:

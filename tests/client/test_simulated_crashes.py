@@ -66,7 +66,8 @@ async def test_correct_function_repeats_nothing(world):
         "calls",  # the end of the sleep
         "the",
     ]
-    assert len(world.emails) == 1 + len(report.crashes) + 1  # the row of `send` leaves with the end of a run
+    # the row of `send` leaves with the end of a run
+    assert len(world.emails) == 1 + len(report.crashes) + 1
 
 
 @pytest.mark.parametrize("has_async", [True, False])

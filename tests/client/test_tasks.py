@@ -91,7 +91,8 @@ async def test_question_and_answer(client: mq9.Client, box: mq9.Mailbox) -> None
             if event.state == "input-required":
                 await task.answer("Monday" if event.value == "Which day?" else [2, "adults"])
         assert await task.result() == "Paris, Monday, [2, 'adults']"
-        async for event in client.task(task.id).events():  # another program sees the same questions, and answers too late
+        # another program sees the same questions, and answers too late
+        async for event in client.task(task.id).events():
             assert event.state != "input-required" or not await task.answer("Tuesday")
     assert inputs == [("Paris", None), ("Paris", "searched"), ("Paris", "searched"), ("Paris", "searched")]
 

@@ -27,7 +27,7 @@ MINUTE = timedelta(minutes=1)
 REPLY = {
     "error": "", "msg_id": -1, "delay_id": "d1", "due_ms": 5, "mail_address": "box", "schedule": {"name": "default"},
     "group": "g1", "task": "t1", "webhook": {"url": "https://example.com", "secret": "whsec_c2VjcmV0"},
-}  # fmt: skip
+}
 
 ACCEPTED: list[tuple[Call, dict[str, Any]]] = [
     (lambda c: c.schedule("box", MINUTE, "x"), {"every": 60}),
@@ -46,7 +46,7 @@ ACCEPTED: list[tuple[Call, dict[str, Any]]] = [
     (lambda c: c.delayed_move("box", mq9.Receipt(-1, delay_id="d1"), delay_s=MINUTE), {"delay": 60}),
     (lambda c: c.submit_many("box", (text for text in "ab"), tags=iter(["t"])), {"mq9-task-group": "g1.1", "mq9-tags": "t"}),
     (lambda c: c.submit_many("box", {"a": 1, "b": 2}.keys()), {"mq9-task-group": "g1.1"}),
-]  # fmt: skip
+]
 
 REJECTED: list[tuple[Call, str]] = [
     (lambda c: c.schedule("box", NAIVE, "x"), "when has no time zone"),

@@ -49,7 +49,7 @@ def sent(value: Any) -> mq9.Message:
     "value",
     [None, False, True, 0, -1, 2**70, 0.5, 1e300, "", "x", "5", "null", "[1]", '{"a":1} \n', "[", "{}", [], {}, [None],
      {"a": [1, "b"]}, b"\xff\x00"],
-)  # fmt: skip
+)
 def test_value_arrives_unchanged(value: Any) -> None:
     arrived = sent(value).value
     assert (type(arrived), arrived) == (type(value), value)

@@ -65,7 +65,8 @@ async def test_a_consumer_works_with_a_broker_without_windows(*, rejects: bool) 
                 if len(seen) == 20:
                     break
         assert seen == list(range(1, 21))
-        assert broker.acked == set(range(1, 20))  # the program has left the loop with the last message
+        # the program has left the loop with the last message
+        assert broker.acked == set(range(1, 20))
         assert broker.windows == 1
 
 
@@ -171,7 +172,9 @@ async def test_a_killed_broker_loses_no_message(server: ServerProcess) -> None:
             await send_one_by_one(client, "box", reader, range(30, 40))
             async with asyncio.timeout(60):
                 while (await client.mailbox_info("box")).groups[0].lag:
-                    pass  # if a crash has lost an acknowledgement, the message may come again only after its lease
+                    # if a crash has lost an acknowledgement, the message may come again only after
+                    # its lease
+                    pass
         [group] = (await client.mailbox_info("box")).groups
         assert (group.lag, set(reader.seen)) == (0, set(map(str, range(40))))
         assert max(reader.seen.values()) <= 2

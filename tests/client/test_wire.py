@@ -26,7 +26,7 @@ def _item(**changes: Any) -> dict[str, Any]:
         "msg_id": 7, "payload": base64.b64encode(b"hi\xff").decode(), "payload_encoding": "base64", "priority": "urgent",
         "create_time": 1700000000, "create_time_ms": 1700000000123, "headers": {"X-A": "1", "mq9-key": "k"}, "deliveries": 2,
         "key": "k", "tags": ["a"], "expires_at": 1700000100, **changes,
-    }  # fmt: skip
+    }
 
 
 def _reply(*items: dict[str, Any], **changes: Any) -> bytes:
@@ -61,7 +61,7 @@ def test_reply_with_missing_fields_is_decoded() -> None:
         b"", b"nonsense", b"[]", b"null", _reply({"payload": "aGk="}), _reply(_item(payload="?")), _reply(_item(payload=5)),
         _reply(_item(headers="?")), b'{"error":"","messages":[5]}',
     ],
-)  # fmt: skip
+)
 def test_invalid_reply_raises_invalid_request(reply: bytes) -> None:
     with pytest.raises(mq9.RequestError) as caught:
         wire.json_messages(reply)
@@ -86,7 +86,7 @@ def test_streamed_message_is_decoded() -> None:
     headers = {
         "X-A": "1", "mq9-key": "k", "mq9-tags": "a, ,b", "mq9-msg-id": "7", "mq9-priority": "urgent",
         "mq9-create-time": "1700000000123", "mq9-deliveries": "2", "mq9-expires-at": "1700000100",
-    }  # fmt: skip
+    }
     assert wire.is_streamed(headers)
     message = wire.streamed_message(headers, b"hi\xff")
     assert message == Message(
@@ -100,7 +100,7 @@ def test_dead_letter_headers_stay_in_the_message() -> None:
     headers = {"mq9-msg-id": "7", "mq9-dead-letter-from": "jobs", "mq9-dead-letter-reason": "max_deliver"}
     assert wire.streamed_message(headers, b"").headers == {
         "mq9-dead-letter-from": "jobs", "mq9-dead-letter-reason": "max_deliver",
-    }  # fmt: skip
+    }
 
 
 # --- Requests ---------------------------------------------------------------------------------------------------
@@ -126,11 +126,11 @@ def test_send_headers_contain_only_given_options() -> None:
     everything: wire.SendOptions = {
         "priority": Priority.CRITICAL, "key": "k", "delay_s": 1.5, "ttl_s": 60, "tags": ("a", "b"), "headers": {"X": "1"},
         "msg_id": "m",
-    }  # fmt: skip
+    }
     assert wire.send_headers(everything, "id") == {
         "mq9-msg-id": "m", "mq9-priority": "critical", "mq9-key": "k", "mq9-delay": "1.500", "mq9-ttl": "60", "mq9-tags": "a,b",
         "X": "1",
-    }  # fmt: skip
+    }
     assert wire.send_headers({"tags": "one"}, "id")["mq9-tags"] == "one"
 
 

@@ -98,7 +98,8 @@ class Member(RegistryBroker):
             self.loop.call_soon,
             RegistryHost(make_embedder=self._make_embedder),
         )
-        self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
+        # real time, so a busy machine would give partial results
+        self.registry.background.loading_wait_s = TIMEOUT_S
         self.registry.pauses.gap_ms_max = math.inf  # the time passes without ticks
         self.registry.join_cluster(self._commit_of, SLOTS)
         self.coordinator = DiscoveryCoordinator(self.registry, self, self.clock, cluster.hooks)

@@ -50,8 +50,10 @@ class Pipeline:
         self.is_sending = True
         self.is_over = False
         self._requests = itertools.count(1)
-        self._finished: set[tuple[str, int]] = set()  # mailbox and msg_id of the acknowledged messages
-        self._late_report: asyncio.Event | None = None  # the next worker that gets messages must report them too late
+        # mailbox and msg_id of the acknowledged messages
+        self._finished: set[tuple[str, int]] = set()
+        # the next worker that gets messages must report them too late
+        self._late_report: asyncio.Event | None = None
 
     async def connect(self) -> Client:
         servers = [broker.url for broker in self.cluster.brokers.values()]
@@ -103,7 +105,8 @@ class Pipeline:
                 task.cancel()
         found = sum([await self._read(client, f"out{lane}") for lane in range(LANES)], Counter[str]())
         await client.close()
-        gc.collect()  # the next tests must not get the warnings about connections that nats-py has forgotten
+        # the next tests must not get the warnings about connections that nats-py has forgotten
+        gc.collect()
         expected = Counter(f"{lane}.{number}" for lane in range(LANES) for number in range(self.sent[lane]))
         lost, repeated = (expected - found).total(), (found - expected).total()
         figures = f"inputs {expected.total():,}, outputs {found.total():,}, lost {lost}, repeated {repeated}"

@@ -31,7 +31,8 @@ from tests.cluster.processes import DEFAULT_TIMES, Cluster
 SLOTS: Final = 256
 MAILBOXES: Final = tuple(f"box.{number}" for number in range(24))
 REPLY_S: Final = 1.0
-TUNED: Final = {"heartbeat_s": 0.25, "lease_s": 1.0, "session_s": 1.8}  # an operator can choose these for a faster failover
+# an operator can choose these for a faster failover
+TUNED: Final = {"heartbeat_s": 0.25, "lease_s": 1.0, "session_s": 1.8}
 
 
 async def send(link: ClientConnection, mailbox: str, name: str) -> bool:

@@ -114,7 +114,8 @@ class FullWorld(World):
             for key in store.keys(Table.MESSAGE, b"\0", b"\xff", ALL):
                 slot = self.slot_of[key]
                 leader = self.view.slots[slot].primary
-                if leader == name or served.get(slot) != leader:  # the named leader can have lost its disk
+                # the named leader can have lost its disk
+                if leader == name or served.get(slot) != leader:
                     keys.add(key)
         return sorted(keys)
 

@@ -37,7 +37,9 @@ from tests.cluster.slow_links import SPEEDS, LinkSpeeds
 STEPS = 2  # what the operator does
 WIDTH = 4
 JOBS_S = 300  # all jobs of a step end in this time
-ROOM_S = 60  # the same for a new broker to get data from full ones, and for a full leader to give its shards away
+# the same for a new broker to get data from full ones, and for a full leader to give its shards
+# away
+ROOM_S = 60
 UNLISTED_S = 15  # the list lacks a merge that no obstacle delays
 BUSY_CHANCE = 0.3  # of a schedule
 COPY_RATES = (0, 0, 1500)  # bytes per second

@@ -34,7 +34,8 @@ from tests.support.server import ServerProcess
 DIAL_S: Final = 2.0
 SILENCE_S: Final = 6.0  # a broker replies within 5 s, at least with an error
 LOOK_S: Final = 0.25
-RETRYABLE: Final = {"UNAVAILABLE", "DELIVERY_LOST"}  # DELIVERY_LOST: the broker delivers the message again
+# DELIVERY_LOST: the broker delivers the message again
+RETRYABLE: Final = {"UNAVAILABLE", "DELIVERY_LOST"}
 
 
 class Load(Scenario):

@@ -50,7 +50,8 @@ class Network:
     """A bridge, and one namespace for each host on it."""
 
     def __init__(self, names: Iterable[str]) -> None:
-        tag = secrets.token_hex(3)  # names of links must be short, and those of the previous test may still exist
+        # names of links must be short, and those of the previous test may still exist
+        tag = secrets.token_hex(3)
         self._bridge = f"mq9b{tag}"
         self._prefix = f"10.{200 + int(tag[:2], 16) % 50}.{int(tag[2:4], 16)}"
         names = list(names)

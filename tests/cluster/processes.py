@@ -66,7 +66,8 @@ class Cluster:
         **settings: Any,
     ) -> None:
         self.directory = directory
-        self.secret: SecretVolume | None = None  # the certificate of all processes, which a test can renew
+        # the certificate of all processes, which a test can renew
+        self.secret: SecretVolume | None = None
         if self.has_certificates:
             hosts = (*LOCAL, *(network.hosts.values() if network is not None else ()))
             self.authority = Authority(directory / "authority")
@@ -81,7 +82,7 @@ class Cluster:
             directory / "meta", metas, places=places, wrap=self._wrap,
             secret=secrets.token_hex(16), token=self.token,
             certificates=cluster_tls(self.secret.files) if self.secret is not None else None, **whole,
-        )  # fmt: skip
+        )
         self.network = network
         self._settings = settings
         self.brokers: dict[str, ServerProcess] = {}
@@ -97,7 +98,7 @@ class Cluster:
             "node_id": name, "meta": ",".join(self.metas.addresses), "cluster_token": self.token, "embedding": "none",
             "host": host, "port": ports[0], "peer_host": host, "peer_port": ports[1], "monitor_host": host,
             "monitor_port": ports[2], "open": self.network is not None, **self._settings, **more,
-        }  # fmt: skip
+        }
         broker = self.brokers[name] = ServerProcess(self.directory / name, command=[*self._wrap(name), *self.command], **values)
         return broker
 

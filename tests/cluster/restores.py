@@ -35,7 +35,8 @@ class RestoredWorld(World):
 
     def __post_init__(self) -> None:
         self.backups: list[tuple[int, MetaView]] = []
-        self._lost_view: MetaView | None = None  # until the service has learned a view, or the fault is over
+        # until the service has learned a view, or the fault is over
+        self._lost_view: MetaView | None = None
         super().__post_init__()
 
     def command(self, rule: Callable[[Change, Any], raft.CommandResult], op: Any) -> raft.CommandResult:
@@ -72,7 +73,9 @@ class RestoredWorld(World):
         down = [name for name in self.brokers if self.random.random() < share]
         stale = [name for name in NODES if name not in self.brokers]
         if len(stale) > 1:
-            return  # two brokers with old views could continue a shard that has left them (docs/design/meta-service.md#restores)
+            # two brokers with old views could continue a shard that has left them
+            # (docs/design/meta-service.md#restores)
+            return
         for name in down:
             self.kill(name)
         if self.random.random() < 0.2:

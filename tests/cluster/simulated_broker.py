@@ -194,9 +194,11 @@ class Broker:
         self.paused_until_s = 0.0  # the whole process
         self.had_lease = False
         self._lease_timer_s = 0.0
-        self._calls: deque[Callable[[], object]] = deque()  # that wait for the event loop; the first one may run now
+        # that wait for the event loop; the first one may run now
+        self._calls: deque[Callable[[], object]] = deque()
         self.partitions: dict[int, Partition] = {}
-        self.memory: dict[int, Leader] = {}  # slots with mailboxes in memory, and the leader that has served them last
+        # slots with mailboxes in memory, and the leader that has served them last
+        self.memory: dict[int, Leader] = {}
         self._shards: dict[int, range] = {}
         self.commit = GroupCommit(
             cast("Store", SlowStore(self)),

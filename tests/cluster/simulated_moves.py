@@ -31,7 +31,8 @@ from mq9.nats.replies import Delivery, ReplyParser, read_headers
 from mq9.protocol.moves import INBOX_SUFFIX, LEAVE, SUGGESTION
 from tests.cluster.in_process_cluster import SLOTS, InProcessCluster
 
-SHARED: Final = "shared:4222"  # the address of all brokers, if they are workers or behind a load balancer
+# the address of all brokers, if they are workers or behind a load balancer
+SHARED: Final = "shared:4222"
 DELAY_S: Final = 0.002  # at most, for anything on a wire
 
 OnReply = Callable[[Delivery], None]
@@ -227,7 +228,8 @@ class Client:
                 assert isinstance(frame, replies.Info), frame
             elif frame.subject == self.inbox + SUGGESTION:
                 self._on_suggestion(frame.payload.decode())
-            elif frame.subject.startswith(self.inbox):  # a message of a window has a reply subject, and does not end it
+            elif frame.subject.startswith(self.inbox):
+                # a message of a window has a reply subject, and does not end it
                 (self.unanswered[frame.subject] if frame.reply else self.unanswered.pop(frame.subject))[1](frame)
 
     def _on_suggestion(self, address: str) -> None:

@@ -61,7 +61,8 @@ ALL = 1 << 40
 class World:
     """The whole cluster, and what its clients have done."""
 
-    has_promises: ClassVar[bool] = False  # their messages would double the time of a schedule; failovers.py has them
+    # their messages would double the time of a schedule; failovers.py has them
+    has_promises: ClassVar[bool] = False
 
     seed: int
     replicas: int = REPLICAS
@@ -69,12 +70,14 @@ class World:
     now_s: float = 0.0
     calm_until_s: float = 0.0  # no further faults happen until then
     last_message: int = 0
-    slot_of: dict[bytes, int] = field(default_factory=dict)  # of every message that a client has sent
+    # of every message that a client has sent
+    slot_of: dict[bytes, int] = field(default_factory=dict)
     written: set[bytes] = field(default_factory=set)  # acknowledged
     removing: set[bytes] = field(default_factory=set)
     removed: set[bytes] = field(default_factory=set)  # acknowledged
     unanswered: Counter[Partition] = field(default_factory=Counter)  # changes without a result
-    last_leaders: dict[int, leader.Leader] = field(default_factory=dict)  # that have served each slot
+    # that have served each slot
+    last_leaders: dict[int, leader.Leader] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)  # what has happened how often
 
     def __post_init__(self) -> None:
@@ -86,8 +89,10 @@ class World:
         self.disks = {name: name.encode() for name in NODES}
         self.brokers: dict[str, Broker] = {}  # those that run
         self.links: dict[tuple[str, str], Link] = {}
-        self.reply_s: tuple[float, ...] = (0.01, 0.01, 0.01, 0.3, 1.5, 3.0)  # how long the reply to a heartbeat takes
-        self.partitioned: set[frozenset[str]] = set()  # pairs that cannot connect; the meta service is "meta"
+        # how long the reply to a heartbeat takes
+        self.reply_s: tuple[float, ...] = (0.01, 0.01, 0.01, 0.3, 1.5, 3.0)
+        # pairs that cannot connect; the meta service is "meta"
+        self.partitioned: set[frozenset[str]] = set()
         self.wiped: set[str] = set()  # brokers that have lost their disk and not registered since
         self.damaged: set[str] = set()  # brokers whose disk may lack what they have acknowledged
         self.heartbeat_s: dict[str, float] = {}
@@ -344,7 +349,8 @@ class World:
         if chance < 0.7:
             self._write_and_remove()
         elif self.wiped or self.now_s < self.calm_until_s:
-            self.start(self.random.choice(NODES))  # the guarantees allow one lost disk, and no other fault until it is repaired
+            # the guarantees allow one lost disk, and no other fault until it is repaired
+            self.start(self.random.choice(NODES))
         elif chance < 0.71:
             self._delay(name)
         elif chance < 0.75:
@@ -511,7 +517,8 @@ class World:
             for slot in self.view.slots.values():
                 if slot.adding or slot.removing:
                     self.command(rules.finish_move, meta.FinishMove(slot=slot.slot, epoch=slot.epoch, ver=slot.ver))
-            quiet_s = quiet_s + 1 if self._is_quiet() else 0  # a broker that was slow before can still lose its slots
+            # a broker that was slow before can still lose its slots
+            quiet_s = quiet_s + 1 if self._is_quiet() else 0
             if quiet_s == QUIET_S:
                 break
 

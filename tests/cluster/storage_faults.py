@@ -74,7 +74,8 @@ class FaultyWorld(World):
         if self.random.random() < 0.4:  # some slots continue with two copies
             self.kill(self.random.choice([name for name in NODES if name != victim]))
             self.write_for(self.random.uniform(1, 2 * SESSION_S), 0.5)
-        self.write_for(self.random.choice((0.0, 0.1)), 0.02)  # entries that are newer than the marks, or not committed
+        # entries that are newer than the marks, or not committed
+        self.write_for(self.random.choice((0.0, 0.1)), 0.02)
         if not all(self._has_other_copy(victim, slot) for slot in self.slots):
             return
         share = self.random.choice((0.0, 0.5, 1.0, 1.0))
@@ -83,7 +84,8 @@ class FaultyWorld(World):
             self.kill(name)
         if len(down) == len(NODES):
             self.count("all crashed")
-            if self.random.random() < 0.5:  # the meta service too: it begins to count the sessions again
+            # the meta service too: it begins to count the sessions again
+            if self.random.random() < 0.5:
                 self.heartbeat_s = dict.fromkeys(self.heartbeat_s, self.now_s + self.random.uniform(0, SESSION_S))
         before = {each.slot: self._position(victim, each.slot) for each in self.view.shards()}
         self.damaged.add(victim)
@@ -135,7 +137,8 @@ class FaultyWorld(World):
         table = self.random.choice(TABLES)
         rows = self.stores[name].scan(table, *slot_range(None), ALL)
         if rows:
-            row = rows[-1] if self.random.random() < 0.5 else self.random.choice(rows)  # the newest may be in a repair
+            # the newest may be in a repair
+            row = rows[-1] if self.random.random() < 0.5 else self.random.choice(rows)
             self.change_row(name, table, *row)
 
     def change_row(self, name: str, table: Table, key: bytes, value: bytes) -> None:

@@ -23,7 +23,8 @@ from tests.support.s3 import BUCKET, s3_server
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 KILLS: Final = 3
-PER_KILL: Final = 600  # new messages, so that the archiver has work however long a change of leader takes
+# new messages, so that the archiver has work however long a change of leader takes
+PER_KILL: Final = 600
 MESSAGES: Final = KILLS * PER_KILL
 PAGE: Final = 1000
 

@@ -61,7 +61,8 @@ async def test_next_leader_has_the_same_log(tmp_path: Path) -> None:
             await asyncio.to_thread(cluster.start, name)
             await cluster.settled()
         senders.stopped = True
-        await asyncio.gather(*tasks)  # a SEND without its reply could be stored after the log was read
+        # a SEND without its reply could be stored after the log was read
+        await asyncio.gather(*tasks)
         broker = cluster.brokers["b0"]
         async with mq9.connect(broker.url, token=operator_key.read_or_create(broker.data_dir), timeout_s=30) as client:
             events = []

@@ -30,8 +30,9 @@ pytestmark = pytest.mark.anyio
 SHORT_TIMES: dict[str, Any] = {
     "slots": 4, "replication_factor": 1, "min_in_sync": 1,
     "heartbeat_s": 0.1, "lease_s": 1.0, "session_s": 2.0, "barrier_s": 0.05,
-}  # fmt: skip
-LONG_TIMES: dict[str, Any] = {**SHORT_TIMES, "lease_s": 30.0, "session_s": 60.0}  # for tests in which no lease may end
+}
+# for tests in which no lease may end
+LONG_TIMES: dict[str, Any] = {**SHORT_TIMES, "lease_s": 30.0, "session_s": 60.0}
 
 LIMIT_S = 20.0
 
@@ -155,7 +156,8 @@ async def test_busy_event_loop_does_not_end_the_lease(tmp_path: Path) -> None:
         broker = Broker(cluster, tmp_path)
         try:
             await broker.start_with_settings()
-            await broker.wait_until_leading(4)  # a reply renews the lease only if it names no newer change
+            # a reply renews the lease only if it names no newer change
+            await broker.wait_until_leading(4)
             begun_s = time.monotonic()
             while time.monotonic() < begun_s + SHORT_TIMES["lease_s"] or not broker.lease_holds():
                 assert time.monotonic() < begun_s + LIMIT_S, "no heartbeat was sent while the event loop was busy"
@@ -204,7 +206,8 @@ async def test_second_broker_of_the_same_name_is_rejected(tmp_path: Path) -> Non
     async with MetaCluster(tmp_path, size=1, **LONG_TIMES) as cluster:
         first = Broker(cluster, tmp_path)
         second = Broker(cluster, tmp_path, disk=b"another", peer_port=9999)
-        second.client._deadline_s = 1.5  # otherwise it would retry until the first session may have ended
+        # otherwise it would retry until the first session may have ended
+        second.client._deadline_s = 1.5
         again = Broker(cluster, tmp_path)
         try:
             await first.start_with_settings()
@@ -212,7 +215,8 @@ async def test_second_broker_of_the_same_name_is_rejected(tmp_path: Path) -> Non
                 await second.start_with_settings()
             assert first.lease_holds()
             await first.close()
-            await again.start_with_settings()  # it has the same disk and address, so this is a restart, which is accepted at once
+            # it has the same disk and address, so this is a restart, which is accepted at once
+            await again.start_with_settings()
             assert again.incarnation == first.incarnation + 1
         finally:
             for each in (first, second, again):

@@ -79,7 +79,8 @@ async def delivered_by_paused_owner(cluster: Cluster, *, has_long_session: bool 
     with cluster.brokers["b0"].dial() as client:
         client.connect()
         assert not call(client, "MAILBOX.CREATE", {"name": BOX})["error"]
-        assert read(client) == []  # creates the group, which is a write, before the broker is paused
+        # creates the group, which is a write, before the broker is paused
+        assert read(client) == []
         send(client, (f"first.{number}" for number in range(COUNT)))
     owner = await cluster.owner(BOX)
     other = next(name for name in cluster.names if name != owner)
@@ -140,13 +141,15 @@ async def lost_with_the_owner(cluster: Cluster, *, replies: int = 0) -> tuple[in
         for number in range(COUNT):
             client.pub(f"$mq9.AI.MSG.SEND.{BOX}".encode(), b"after.%d" % number, reply=b"replies.%d" % number)
         frames = [await asyncio.to_thread(client.next_frame) for _ in range(replies)]
-        await pause(0.3)  # shorter than a session: at its end, the paused replicas leave the in-sync set
+        # shorter than a session: at its end, the paused replicas leave the in-sync set
+        await pause(0.3)
         frames += client.flush()
         assert inbox
         acknowledged += [f"after.{frame.subject.rpartition(b'.')[2].decode()}" for frame in frames if not frame.json()["error"]]
     cluster.kill(owner)
     cluster.wipe(owner)
-    cluster.kill(*others)  # otherwise they could still receive the messages that are in their sockets
+    # otherwise they could still receive the messages that are in their sockets
+    cluster.kill(*others)
     cluster.start(*others)
     await end_session(cluster, owner)
     await cluster.settled(replicas=2)

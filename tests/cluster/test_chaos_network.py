@@ -194,7 +194,7 @@ async def test_messages_survive_links_in_one_direction(tmp_path: Path, network: 
         isolate_meta_leader,
     ],
     ids=lambda fault: fault.__name__,
-)  # fmt: skip
+)
 async def test_acknowledged_messages_survive_repeated_network_faults(
     tmp_path: Path, network: Network, fault: NetworkFault
 ) -> None:

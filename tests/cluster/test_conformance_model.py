@@ -27,7 +27,8 @@ from tests.support.raw import RawClient, publication
 
 STEPS: Final = 30
 LONG_MS: Final = 3_600_000
-LONG_SESSIONS: Final = {"lease_s": 5.0, "session_s": 10.0}  # only the test changes leaders, even if the machine is busy
+# only the test changes leaders, even if the machine is busy
+LONG_SESSIONS: Final = {"lease_s": 5.0, "session_s": 10.0}
 _names = itertools.count(1)
 
 
@@ -143,7 +144,8 @@ class ClusterMachine(MailboxMachine):
         super().send(tier=tier, payload=payload, key=key, tags=tags, ttl_s=0, delay_s=delay_s, sent_id=sent_id)
 
     def check_ack(self, reply: dict[str, Any], group: str, msg_ids: list[int]) -> None:
-        if reply["error"]:  # the new leader cannot exclude that the former one has delivered the message
+        # the new leader cannot exclude that the former one has delivered the message
+        if reply["error"]:
             assert reply["code"] == "DELIVERY_LOST"
             assert self.has_moved
             assert any(msg_id not in self.oracle.groups[group].held for msg_id in msg_ids)

@@ -38,7 +38,8 @@ class Session:
     """What a session contains."""
 
     address: str  # complete
-    messages: dict[int, tuple[str, str, float]] = field(default_factory=dict)  # by id: recipient, text, end in seconds
+    # by id: recipient, text, end in seconds
+    messages: dict[int, tuple[str, str, float]] = field(default_factory=dict)
     keys: dict[str, int] = field(default_factory=dict)
     ids: Iterator[int] = field(default_factory=lambda: count(1))
 

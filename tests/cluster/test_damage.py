@@ -244,7 +244,8 @@ async def test_damaged_broker_hands_slots_over_and_is_repaired(tmp_path: Path) -
             await retried(client, f"MSG.ACK.{box}", {"group_name": "g", "msg_id": ACKED})
             await retried(client, "AGENT.REGISTER", {"name": box, "agent_card": {"name": box}})
         process = cluster.brokers["b1"]
-        for table, box in boxes.items():  # one at a time, because a repair replaces the rows of a whole shard
+        # one at a time, because a repair replaces the rows of a whole shard
+        for table, box in boxes.items():
             shard = next(shard_of(each) for each in (await cluster.view()).slots if each.slot == slots[table])
             is_of_shard = table in (Table.SLOT, Table.SLOT_LOG)
             assert await asyncio.to_thread(process.stop) == 0

@@ -59,7 +59,7 @@ def test_reply_is_that_of_a_single_broker(nodes: DiscoveryCluster) -> None:
         reply = member.discover()
         assert {key: reply[key] for key in ("error", "total", "page", "limit", "mode")} == {
             "error": "", "total": 1, "page": 1, "limit": 20, "mode": "list",
-        }  # fmt: skip
+        }
         assert "partial" not in reply
         agent = reply["agents"][0]
         assert agent["mailbox"] == "geo.in"

@@ -52,7 +52,8 @@ async def test_agents_are_found_everywhere_and_survive_a_broker(cluster: Cluster
     assert clients[0].call(b"$mq9.AI.AGENT.REPORT", {"mailbox": "routes.in", "status": "busy"}) == {"error": ""}
     for number, client in enumerate(clients, 1):
         assert agents(client, status="busy") == ["routes"]
-        for name in AGENTS:  # no agent has created its mailbox, which can be on another broker than its registration
+        # no agent has created its mailbox, which can be on another broker than its registration
+        for name in AGENTS:
             assert client.call(f"$mq9.AI.MSG.SEND.{name}.in".encode(), b"hello") == {"error": "", "msg_id": number}
     owner, thief = "a" * 26, "b" * 26
     clients[0].call(b"$mq9.AI.AGENT.REGISTER", {"name": "vault", "mailbox": f"vault.in~{owner}", "heartbeat": 60})

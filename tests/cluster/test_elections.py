@@ -20,7 +20,8 @@ from tests.support.server import environment
 pytestmark = [pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(300)]
 
 SLOTS = 6
-BOXES = list({slot_of(f"box{number}".encode(), SLOTS): f"box{number}" for number in range(100)}.values())  # one in each slot
+# one in each slot
+BOXES = list({slot_of(f"box{number}".encode(), SLOTS): f"box{number}" for number in range(100)}.values())
 
 
 def new_cluster(directory: Path) -> Cluster:

@@ -67,7 +67,8 @@ def test_successor_serves_soon_after_the_connections_have_closed(fault: Callable
 def test_broker_that_serves_longer_than_it_has_asked_is_detected() -> None:
     world = started()
     session = world.brokers["a"].session
-    session.lease.on_renewed(session.incarnation, world.now_s, rev=0)  # a whole lease, of which the meta service does not know
+    # a whole lease, of which the meta service does not know
+    session.lease.on_renewed(session.incarnation, world.now_s, rev=0)
     world.isolate("a")
     with pytest.raises(InvariantError, match="is served by"):
         world.run(world.now_s + 3)

@@ -192,7 +192,8 @@ async def test_full_disk_leaves_the_data_of_a_server(client: MetaClient, tmp_pat
 async def test_server_in_another_directory_is_copied(client: MetaClient, tmp_path: Path) -> None:
     source, data = serve(tmp_path / "server", b"a"), tmp_path / "broker"
     data.mkdir()
-    await claim_slots(client, "one", data, plan_growth(await client.view(), data), "")  # an earlier start has ended here
+    # an earlier start has ended here
+    await claim_slots(client, "one", data, plan_growth(await client.view(), data), "")
     before = rows(serve(source, b"b"))
     await adopt(first(data, server_dir=str(source)), client)
     await check_claimed(client, data)

@@ -444,7 +444,8 @@ def test_request_has_one_deadline_although_its_mailbox_moves(cluster: InProcessC
     reply = alice.publish(f"MSG.SEND.{box}", b"x", header_block(msg_id="1"))
     found: dict[str, object] = {}
     for _ in range(round(4 * FORWARD_WAIT_S)):
-        commit = GroupCommit(cluster.store, cluster.clock, call_soon=str, call_soon_threadsafe=str)  # it never commits
+        # it never commits
+        commit = GroupCommit(cluster.store, cluster.clock, call_soon=str, call_soon_threadsafe=str)
         leader.router.partitions_here.open(StubLeader(slot, commit))
         cluster.advance(0.5)
         leader.router.partitions_here.close(slot)

@@ -41,7 +41,7 @@ def test_no_full_disk_loses_changes_or_blocks_deletions(part: int) -> None:
     ("free", "writable", "room"),
     [(100, True, "ENOUGH_ROOM"), (99, False, "IN_RESERVE"), (75, False, "IN_RESERVE"), (74, False, "NO_ROOM"),
      (10, True, "ENOUGH_ROOM"), (100, False, "NO_ROOM")],
-)  # fmt: skip
+)
 def test_room_follows_the_reserve(free: int, writable: bool, room: str) -> None:
     """The last two stores have free pages in their file, and have had no room for a commit."""
     assert peer.Room.Name(room_in(StoreStat(0, 0, free, 1000, writable, reserve_bytes=100))) == room

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.anyio
 REQUEST = [
     (":method", "POST"), (":scheme", "http"), (":path", "/test.Test/Echo"), (":authority", "test"), ("te", "trailers"),
     ("content-type", "application/grpc"),
-]  # fmt: skip
+]
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 

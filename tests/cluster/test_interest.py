@@ -532,7 +532,8 @@ def test_congested_link_drops_and_counts_messages(cluster: Cluster) -> None:
     cluster.network.hold("a", "b")
     a.send(b"PUB x 1000\r\n%b\r\n" % (b"m" * 1000) * 100)
     assert link.queued_bytes < 12_000
-    assert a.request(b"SUB r 9\r\nPUB x r 0\r\n\r\n") == b""  # there are subscribers, although they do not get this message
+    # there are subscribers, although they do not get this message
+    assert a.request(b"SUB r 9\r\nPUB x r 0\r\n\r\n") == b""
     cluster.network.release("a", "b")
     cluster.loop.run()
     assert len(c.messages()) == 101

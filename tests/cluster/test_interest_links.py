@@ -94,7 +94,8 @@ async def test_messages_arrive_in_order(nodes: tuple[LinkedRouter, LinkedRouter]
     for number in range(5000):
         assert a.publish(b"x.y", b"%d" % number) == 1
         if number % 1000 == 0:
-            await b.wait_for_messages(number // 2)  # so that there are many batches, some of them in flight at the same time
+            # so that there are many batches, some of them in flight at the same time
+            await b.wait_for_messages(number // 2)
     await b.wait_for_messages(5000)
     assert b.received == [b"%d" % number for number in range(5000)]
 

@@ -122,7 +122,8 @@ async def check_redirect(cluster: Cluster, network: Network, name: str, unreacha
     assert sent == set(range(1, 21))
     infos = [json.loads(frame.payload) for frame in raw_client.expect_closed() if frame.verb == b"INFO"]
     other_urls = sorted(other.url.removeprefix("nats://") for other in others)
-    redirects = dropwhile(lambda info: "ldm" not in info, infos)  # the list also changes if the broker registers again before
+    # the list also changes if the broker registers again before
+    redirects = dropwhile(lambda info: "ldm" not in info, infos)
     assert [(info["ldm"], info["connect_urls"]) for info in redirects] == [(True, other_urls)]
     for other in unreachable:
         network.unblock(name, other)

@@ -119,7 +119,8 @@ class Load:
             await self.client.send(box, PAYLOAD, session=session, context=1024)
 
     async def stored_things(self) -> None:
-        url, agent = f"http://127.0.0.1:{free_ports(1)[0]}/", self.name("agent")  # no mailbox has a message, so none calls it
+        # no mailbox has a message, so none calls it
+        url, agent = f"http://127.0.0.1:{free_ports(1)[0]}/", self.name("agent")
         for number in range(self.count):
             box = await self.mailbox("things")
             if "features.webhooks" in FOLDERS:
@@ -189,7 +190,7 @@ class Load:
 WORKLOADS: Final[list[Callable[[Load], Awaitable[None]]]] = [
     Load.windows, Load.tasks, Load.waits_and_scans, Load.connections, Load.transfers_and_contexts, Load.stored_things,
     Load.schedules, Load.streams, Load.pull_consumers, Load.push_consumers, *([Load.mqtt] if "protocols.mqtt" in FOLDERS else []),
-]  # fmt: skip
+]
 
 
 @pytest.mark.anyio

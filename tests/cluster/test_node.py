@@ -157,7 +157,8 @@ async def test_core_message_reaches_clients_of_other_brokers(nodes: BrokerProces
     listener.flush()
 
     async def arrived() -> bool:
-        speaker.send(b"PUB far.away 2\r\nhi\r\n")  # repeated until the other broker knows the subscription
+        # repeated until the other broker knows the subscription
+        speaker.send(b"PUB far.away 2\r\nhi\r\n")
         speaker.flush()
         return any(frame.verb == b"MSG" and frame.subject == b"far.away" for frame in listener.flush())
 
@@ -231,7 +232,8 @@ async def test_clients_get_no_hidden_or_repeated_address(nodes: BrokerProcesses)
 
 @pytest.mark.slow
 async def test_slots_of_a_stopped_broker_move_at_once(tmp_path: Path) -> None:
-    long_times = {**SETTINGS, "lease_s": 60, "session_s": 120}  # no session ends by itself in this test
+    # no session ends by itself in this test
+    long_times = {**SETTINGS, "lease_s": 60, "session_s": 120}
     async with MetaCluster(tmp_path / "meta", size=1, **long_times) as meta:
         nodes = BrokerProcesses(meta, tmp_path)
         a, b, c = await nodes.start("a", "b", "c")

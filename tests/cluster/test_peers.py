@@ -350,7 +350,7 @@ async def _first_reply(node: Node, token: str = "") -> PeerBatch:
         b"",
     ],
     ids=["cluster", "version", "no version", "our name", "unknown", "nameless", "old incarnation", "no hello", "empty"],
-)  # fmt: skip
+)
 async def test_invalid_hello_is_rejected(make: Any, first: bytes) -> None:
     a, b = await make("a", 1), await make("b", 2)
     a.set_peers(b)
@@ -369,7 +369,8 @@ async def test_unregistered_broker_has_no_links(make: Any) -> None:
 async def test_invalid_data_closes_only_its_stream(make: Any) -> None:
     a, b = await pair(make)
     assert (await raw(a, b"\xff\xff\xff\xff"))[1] is grpc.StatusCode.INVALID_ARGUMENT
-    replies, code = await raw(a, hello(), b"\xff\xff\xff\xff")  # replaces the stream of b, which then opens another one
+    # replaces the stream of b, which then opens another one
+    replies, code = await raw(a, hello(), b"\xff\xff\xff\xff")
     assert (len(replies), code) == (1, grpc.StatusCode.OK)
     await a.wait_for("accepted", b, 3)
     (await b.link(a)).send("gone", ClientGone(client=5))

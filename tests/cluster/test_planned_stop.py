@@ -48,7 +48,8 @@ async def test_no_request_is_lost_and_the_last_ones_do_not_wait(cluster: Cluster
     pulls = []
     for name in STREAMS:
         await staying.jetstream(timeout=TIMEOUT_S).add_stream(name=name, subjects=[name])
-        is_leaving = await cluster.owner(f"$js.{name}") == "b0"  # it waits only a second for a client, and a machine can be slow
+        # it waits only a second for a client, and a machine can be slow
+        is_leaving = await cluster.owner(f"$js.{name}") == "b0"
         for number, client in enumerate((staying,) if is_leaving else (staying, moving)):
             subscription = await client.jetstream(timeout=TIMEOUT_S).pull_subscribe(name, f"C{number}", stream=name)
             pulls.append(asyncio.create_task(subscription.fetch(1, timeout=2 * TIMEOUT_S)))

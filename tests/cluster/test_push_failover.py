@@ -179,7 +179,8 @@ async def test_stopping_broker_waits_for_a_slow_remote_member(tmp_path: Path) ->
         local = owner.raw()
         stopping = asyncio.create_task(asyncio.to_thread(owner.stop))
         await asyncio.to_thread(frames_to_end, local)
-        await pause(0.5)  # if the broker did not wait, the mailbox would have another leader by then
+        # if the broker did not wait, the mailbox would have another leader by then
+        await pause(0.5)
         reading = asyncio.create_task(asyncio.to_thread(read, slow, received))
         assert await stopping == 0
         client = other.raw()

@@ -266,7 +266,8 @@ def test_broker_is_needed_while_a_running_replica_catches_up() -> None:
     pods = cluster_of("abc")
     assert pods.running["c"].needed_slots() == 0
     pods.stop("a")
-    assert pods.running["c"].needed_slots() == 0  # otherwise a stop of all brokers would wait for itself
+    # otherwise a stop of all brokers would wait for itself
+    assert pods.running["c"].needed_slots() == 0
     pods.start("a", disk=b"a new volume")
     assert [pods.running[name].needed_slots() for name in "abc"] == [0, SLOTS, SLOTS]
     pods.catch_up()

@@ -161,7 +161,7 @@ def test_replica_with_a_late_view_keeps_the_probe(patch):
     ("shards", "cuts", "outcome"),
     [([0], [], meta.INVALID), ([0], [3], meta.INVALID), ([0], [2, 1], meta.INVALID), ([0, 6], [], meta.INVALID),
      ([0, 3], [1], meta.INVALID), ([], [], meta.INVALID), ([0, 3], [], meta.REFUSED)],
-)  # fmt: skip
+)
 def test_wrong_request_changes_nothing(shards, cuts, outcome):
     world = simulation.World(1, width=3)
     slots = dict(world.view.slots)

@@ -263,7 +263,8 @@ def test_claimed_but_unsent_message_is_not_marked(cluster: InProcessCluster) -> 
     bob.publish(f"MSG.SEND.{box}", b"job")
     while not partition.push_dispatcher.staged:
         cluster.loop.turn()
-    link.other.queued_bytes_max = -1  # the link is congested when the claim is durable, so the message waits
+    # the link is congested when the claim is durable, so the message waits
+    link.other.queued_bytes_max = -1
     cluster.run()
     assert [len(push.undelivered) for pushes in partition.push_dispatcher.by_client.values() for push in pushes] == [1]
     cluster.network.cut("a", "b")

@@ -114,7 +114,8 @@ async def test_replica_repairs_its_files(tmp_path: Path) -> None:
             assert f"continues with {state}" in broker.log
             await cluster.settled()
         await damage_running_broker(cluster)
-        assert cluster.stop_brokers() == dict.fromkeys(cluster.names, 0)  # only then do the data files have all commits
+        # only then do the data files have all commits
+        assert cluster.stop_brokers() == dict.fromkeys(cluster.names, 0)
         await asyncio.to_thread(cluster.start, *cluster.names)
         await cluster.settled()
         await wait_until_equal(cluster)

@@ -123,7 +123,8 @@ async def test_cluster_shrinks_safely_and_names_its_shortage(nodes: BrokerProces
     (a,) = await nodes.start("a", mqtt_port=0)
     await until_all_say(a, f"{TOO_FEW}: a new cluster needs 3")
     if "protocols.mqtt" in FOLDERS:
-        assert (await asyncio.to_thread(mqtt_refusal, a, V3)).reason == 3  # server unavailable; only the log can have a text
+        # server unavailable; only the log can have a text
+        assert (await asyncio.to_thread(mqtt_refusal, a, V3)).reason == 3
         await until("the cause in the log", in_thread(lambda: f": 'unavailable: {TOO_FEW}" in a.log))
         assert TOO_FEW in str(await asyncio.to_thread(mqtt_refusal, a, V5))
     b, c = await nodes.start("b", "c", catch_up_wait_s=600)

@@ -50,5 +50,6 @@ class ClusterTaskMachine(TaskMachine):
         return SeveralBrokers()
 
 
-TestTasksOnACluster = pytest.mark.slow(ClusterTaskMachine.TestCase)  # tests/mailbox/tasks/test_task_model.py tests the same rules
+# tests/mailbox/tasks/test_task_model.py tests the same rules
+TestTasksOnACluster = pytest.mark.slow(ClusterTaskMachine.TestCase)
 TestTasksOnACluster.settings = settings(stateful_step_count=30, max_examples=15)

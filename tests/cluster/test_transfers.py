@@ -41,7 +41,8 @@ class Exchange:
         self.client = self.cluster["a"].client()
         for box in self.boxes:
             self.client.command("MAILBOX.CREATE", {"name": box})
-        self.results: dict[str, str] = {}  # payload -> the code of the error, or nothing if the message was committed
+        # payload -> the code of the error, or nothing if the message was committed
+        self.results: dict[str, str] = {}
         self.expected: Counter[tuple[str, str]] = Counter()  # mailbox and payload
 
     def leader(self, box: str) -> ClusterBroker | None:

@@ -82,7 +82,8 @@ async def test_callers_wait(site: Site, count: int, connections: int) -> None:
         async def begin() -> asyncio.Future[list[Any]]:
             waiting = asyncio.gather(*map(wait, tasks, itertools.count()))
             await asyncio.wait([waiting], timeout=0.01)
-            await asyncio.gather(*(client.mailbox_info(site.box) for client in clients))  # it follows their requests
+            # it follows their requests
+            await asyncio.gather(*(client.mailbox_info(site.box) for client in clients))
             assert not waiting.done()
             return waiting
 

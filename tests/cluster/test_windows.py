@@ -122,7 +122,8 @@ def assert_arrival_in_rounds(cluster: InProcessCluster, leader: str, box: str, t
     for _ in range(5):
         counts.append(len(active[box.encode()].waiters.long_polls) if box.encode() in active else 0)
         cluster.advance(1.01 * ROUND_S)
-    assert max(later - earlier for earlier, later in pairwise(counts)) <= REPEATS_MAX + 1  # and a probe
+    # and a probe
+    assert max(later - earlier for earlier, later in pairwise(counts)) <= REPEATS_MAX + 1
     assert counts[-1] == total
 
 

@@ -22,7 +22,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent):
             item.add_marker("containers")
-            item.add_marker(pytest.mark.timeout(SCENARIO_S, func_only=True))  # the first build takes longer
+            # the first build takes longer
+            item.add_marker(pytest.mark.timeout(SCENARIO_S, func_only=True))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -52,7 +52,8 @@ def _members(status: Any) -> dict[str, int]:
 def _times_s(release: Release, pod: str) -> tuple[float, float]:
     """The processor time of all processes of the pod, and the time since the start of the machine."""
     *processes, uptime = release.kubectl("exec", pod, "--", "sh", "-c", "cat /proc/[0-9]*/stat /proc/uptime").splitlines()
-    ticks = [int(number) for status in processes for number in status.rpartition(")")[2].split()[11:13]]  # user and system
+    # user and system
+    ticks = [int(number) for status in processes for number in status.rpartition(")")[2].split()[11:13]]
     return sum(ticks) / TICKS_PER_S, float(uptime.split()[0])
 
 

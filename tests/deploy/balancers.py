@@ -26,7 +26,8 @@ DEADLINE_S = 30.0
 NEW_NGINX = Path("/usr/local/lib/mq9-nginx")
 USUAL_PORTS = {"mqtt": 1883, "amqp": 5672, "http": 8080, "kafka": 9092}
 
-OtherPorts = dict[str, list[int]]  # by protocol: that of the load balancer, then those of the brokers
+# by protocol: that of the load balancer, then those of the brokers
+OtherPorts = dict[str, list[int]]
 
 
 def program(name: str) -> str:
@@ -72,7 +73,8 @@ def _nginx(path: Path) -> list[str]:
         pytest.skip("nginx has no stream module (Debian: libnginx-mod-stream)")
     text = path.read_text().replace("load_module modules", f"load_module {modules}")
     path.write_text(text if _nginx_resolves() else text.replace(" resolve ", " "))
-    user = "user root;" if os.geteuid() == 0 else ""  # the default group of a build may not exist here
+    # the default group of a build may not exist here
+    user = "user root;" if os.geteuid() == 0 else ""
     options = ["-c", str(path), "-e", "stderr", "-g", f"pid {path.parent}/nginx.pid; daemon off; error_log stderr; {user}"]
     subprocess.run([executable, "-q", "-t", *options], check=True, timeout=DEADLINE_S)
     return [executable, *options]

@@ -85,7 +85,8 @@ class Composition:
         for variable, value in env.items():
             if value == ANYWHERE:
                 env[variable] = self.addresses[name]
-            elif variable.endswith("CLIENT_ADVERTISE"):  # the address on the host; here the process has its own address
+            elif variable.endswith("CLIENT_ADVERTISE"):
+                # the address on the host; here the process has its own address
                 env[variable] = f"{self.addresses[name]}:4222"
             else:
                 # A host name is at the start of the value, after `=` or after `,`. It ends before a port,
@@ -103,7 +104,8 @@ class Composition:
         for name, service in yaml.safe_load(CERTIFICATES.read_text())["services"].items():
             assert service["volumes"] == ["./certificates:/run/tls:ro"]
             self.services[name]["environment"] |= service["environment"]
-        hosts = [*self.addresses, *self.addresses.values()]  # the names in containers, and the addresses here
+        # the names in containers, and the addresses here
+        hosts = [*self.addresses, *self.addresses.values()]
         SecretVolume(self.certificates, Authority(self.directory / "authority").issue("node", hosts=hosts))
 
     def use_protocol(self, protocol: str) -> None:

@@ -23,7 +23,8 @@ ROOT = Path(__file__).parents[2]
 CHART = ROOT / "helm" / "mq9"
 TOOLS = Path(__file__).parent / "tools"
 RUN_TIMEOUT_S = 60
-KUBERNETES = "1.34"  # the target version of the charts; without it, our build of Helm assumes an old version
+# the target version of the charts; without it, our build of Helm assumes an old version
+KUBERNETES = "1.34"
 NAMESPACE = "agents"
 POD_IP = "10.1.2.3"
 Manifest = dict[str, Any]
@@ -87,7 +88,7 @@ def run(program: Program, *arguments: str, stdin: str = "", home: Path | None = 
     done = subprocess.run(
         [*prepare(program), *arguments], input=stdin, capture_output=True, text=True, env=env, timeout=RUN_TIMEOUT_S, cwd=ROOT,
         check=False,
-    )  # fmt: skip
+    )
     if done.returncode != 0:
         raise RejectedError(done.stderr)
     return done.stdout

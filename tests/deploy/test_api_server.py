@@ -97,7 +97,7 @@ def api_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
             f"--service-account-signing-key-file={key}", "--service-cluster-ip-range=10.96.0.0/16",
             "--endpoint-reconciler-type=none",
         ],
-    }  # fmt: skip
+    }
     processes = [Process([name, *flags], folder / f"{name}.log", env) for name, flags in commands.items()]
     try:
         for process in processes:

@@ -113,7 +113,8 @@ async def _use(client: Client) -> None:
 async def test_client_moves_when_its_broker_stops(balancer: Balancer) -> None:
     async with mq9.connect(balancer.url) as client:
         await _use(client)
-        for number in (0, 1):  # afterwards only one of the three brokers runs, so the client has moved
+        # afterwards only one of the three brokers runs, so the client has moved
+        for number in (0, 1):
             assert balancer.brokers[number].stop() == 0
             await _use(client)
         for number in (0, 1):
@@ -195,7 +196,7 @@ async def test_broker_without_a_lease_gets_no_clients(start_server: MakeServer, 
         ]
         addresses = [
             ("127.0.0.1", each.ready.port, each.ready.monitor_port or 0) for each in (cluster.brokers["b0"], *others)
-        ]  # fmt: skip
+        ]
         with balancing("haproxy", addresses, tmp_path) as (port, _):
 
             def broker_names() -> set[str]:
@@ -235,7 +236,8 @@ async def test_cluster_behind_one_address_survives_a_killed_broker(composition: 
     with balancing("haproxy", addresses, tmp_path) as (port, _):
         url = f"nats://127.0.0.1:{port}"
         async with mq9.connect(url) as first, mq9.connect(url) as second, mq9.connect(url) as third:
-            inboxes = [await first.mailbox_create() for _ in range(6)]  # their slots belong to all brokers, or nearly all
+            # their slots belong to all brokers, or nearly all
+            inboxes = [await first.mailbox_create() for _ in range(6)]
             for inbox in inboxes:
                 await second.send(inbox, b"before")
             await asyncio.to_thread(composition.processes["broker2"].kill)

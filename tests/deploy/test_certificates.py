@@ -61,7 +61,7 @@ async def test_pods_with_one_wildcard_certificate(tmp_path: Path) -> None:
                 "m0", "meta", node=PODS["m0"], members=f"{PODS['m0']}={_host(PODS['m0'])}", host=ANYWHERE, raft_host=ANYWHERE,
                 data_dir=tmp_path / "m0", token="token", secret="secret", slots=4, replication_factor=2,
                 **{f"tls_{kind}": path for kind, path in files.items()},
-            )  # fmt: skip
+            )
             for name in ("b0", "b1"):
                 host = _host(PODS[name])
                 start(
@@ -69,7 +69,7 @@ async def test_pods_with_one_wildcard_certificate(tmp_path: Path) -> None:
                     peer_advertise=f"{host}:9324", client_advertise=f"{host}:4222", data_dir=tmp_path / name, open=True,
                     embedding="none", cluster_token="token", lame_duck_grace_s=0, lame_duck_close_s=0,
                     **{f"cluster_tls_{kind}": path for kind, path in files.items()},
-                )  # fmt: skip
+                )
             for process in processes.values():
                 process.read_line(60)
                 process.drain_output()

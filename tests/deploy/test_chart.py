@@ -67,7 +67,7 @@ EXPOSED: dict[str, Any] = {
     },
     "meta": {"replicas": 5, "antiAffinity": "none", "settings": {"session_s": 6, "barrier_s": 0.25}},
     "networkPolicy": {"clientFrom": [{"namespaceSelector": {"matchLabels": {"agents": "yes"}}}]},
-}  # fmt: skip
+}
 CASES: dict[str, dict[str, Any]] = {
     "defaults": {},
     "single": {"mode": "single"},
@@ -126,7 +126,7 @@ def test_cluster_has_all_resources_for_two_stateful_sets(charts: dict[str, list[
     assert kinds == sorted(
         ["StatefulSet"] * 2 + ["Service"] * 3 + ["PodDisruptionBudget"] * 2 + ["NetworkPolicy"] * 2 + ["Secret"] * 2
         + ["ServiceAccount", "Pod", "ConfigMap"]
-    )  # fmt: skip
+    )
     assert [_set(charts["defaults"], role)["spec"]["replicas"] for role in ("meta", "broker")] == [3, 3]
 
 
@@ -385,7 +385,7 @@ def test_disruption_budgets_and_anti_affinity_follow_the_values(charts: dict[str
     soft, hard = {"preferredDuringSchedulingIgnoredDuringExecution"}, {"requiredDuringSchedulingIgnoredDuringExecution"}
     assert affinity == {
         ("defaults", "meta"): soft, ("defaults", "broker"): soft, ("exposed", "broker"): hard, ("exposed", "meta"): set(),
-    }  # fmt: skip
+    }
 
 
 def _allowed(manifests: list[Manifest], role: str, direction: str) -> dict[tuple[str, str | int], object]:
@@ -410,11 +410,11 @@ def test_network_policies_allow_only_necessary_connections(charts: dict[str, lis
     dns: dict[tuple[str, str | int], object] = {("UDP", 53): ANYBODY, ("TCP", 53): ANYBODY}
     assert _allowed(cluster, "broker", "ingress") == {
         ("TCP", "client"): ANYBODY, ("TCP", "monitor"): namespace, ("TCP", "peer"): {"broker"},
-    }  # fmt: skip
+    }
     assert _allowed(cluster, "broker", "egress") == {**dns, ("TCP", "peer"): {"broker"}, ("TCP", "api"): {"meta"}}
     assert _allowed(cluster, "meta", "ingress") == {
         ("TCP", "api"): {"broker", "meta"}, ("TCP", "raft"): {"meta"}, ("TCP", "monitor"): namespace,
-    }  # fmt: skip
+    }
     assert _allowed(cluster, "meta", "egress") == {**dns, ("TCP", "raft"): {"meta"}, ("TCP", "api"): {"meta"}}
     assert _allowed(charts["single"], "broker", "ingress").keys() == {("TCP", "client"), ("TCP", "monitor")}
     assert _allowed(charts["single"], "broker", "egress") == dns

@@ -109,7 +109,7 @@ def _kubernetes(account: Path, environments: Mapping[str, Mapping[str, str]]) ->
         stdin = subprocess.PIPE if "stdin" in query else subprocess.DEVNULL
         with subprocess.Popen(
             query["command"], env={**environments[pod]}, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0
-        ) as done, suppress(ConnectionClosed):  # fmt: skip
+        ) as done, suppress(ConnectionClosed):
             assert done.stdout is not None
             assert done.stderr is not None
             threading.Thread(target=_pass_input, args=(stream, done.stdin), daemon=True).start()

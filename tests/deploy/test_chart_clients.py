@@ -38,7 +38,7 @@ def test_brokers_without_storage_have_an_address_and_no_volume() -> None:
     manifests = rendered({
         "broker": {"settings": {"ack_wait_ms": 60_000, "weight": 50}}, "tls": {"cluster": {"existingSecret": "tls"}},
         "stateless": {"replicas": 2, "settings": {"max_connections": 5}},
-    })  # fmt: skip
+    })
     storing, stateless = (_settings(manifests, kind) for kind in KINDS)
     assert (storing.weight, storing.first_broker) == (50, "box-mq9-broker-0")
     assert storing.max_connections != 5

@@ -37,7 +37,7 @@ def test_openshift_can_assign_the_ids() -> None:
     for context in contexts:
         assert context == {
             "runAsNonRoot": True, "fsGroupChangePolicy": "OnRootMismatch", "seccompProfile": {"type": "RuntimeDefault"},
-        }  # fmt: skip
+        }
 
 
 def test_all_pods_use_other_ids() -> None:

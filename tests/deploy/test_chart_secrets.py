@@ -89,6 +89,7 @@ def test_job_fills_only_the_keys_that_are_missing(tmp_path: Path) -> None:
     variables = [entry for _, pod in pods(manifests) for entry in pod["containers"][0]["env"]]
     sources = [entry["valueFrom"]["secretKeyRef"] for entry in variables if "secretKeyRef" in json.dumps(entry)]
     assert filled.keys() == {f"{each['name']}/{each['key']}" for each in sources}
-    assert sorted(len(base64.b64decode(value)) for value in set(filled.values())) == [3, 3, 40, 40]  # `old` and the user `mq9`
+    # `old` and the user `mq9`
+    assert sorted(len(base64.b64decode(value)) for value in set(filled.values())) == [3, 3, 40, 40]
     _run_job(manifests, tmp_path / "second")
     assert _data(manifests) == filled

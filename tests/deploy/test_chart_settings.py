@@ -25,7 +25,8 @@ from scripts.helm_schema import SCHEMA
 from tests.deploy.rendering import BUILDS_TOOLS, CHART, HELMS, KUBERNETES, Manifest, RejectedError, environment, of_kind, run
 
 pytestmark = BUILDS_TOOLS
-IMAGE = {"MQ9_METRICS_PORT": "9090"}  # of the variables in the Dockerfile, the chart replaces all others
+# of the variables in the Dockerfile, the chart replaces all others
+IMAGE = {"MQ9_METRICS_PORT": "9090"}
 OAUTH = {"oauth_issuer": "https://issuer.invalid", "oauth_audience": "mq9", "oauth_keys": "https://issuer.invalid/keys"}
 TEXTS = {
     "archive": ["s3://bucket/prefix", "s3:///prefix"],

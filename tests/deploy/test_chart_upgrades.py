@@ -190,7 +190,8 @@ def test_rolling_update_needs_the_other_pods(role: str) -> None:
     with pytest.raises(RejectedError, match=f"not ready: box-mq9-{role}-0"):
         upgraded(objects, CHANGED)
     assert upgraded(objects, _brokers(4))  # restarts no pod
-    assert upgraded(_installed({}, not_ready=f"box-mq9-{role}-2"), CHANGED)  # begins with the pod that is not ready
+    # begins with the pod that is not ready
+    assert upgraded(_installed({}, not_ready=f"box-mq9-{role}-2"), CHANGED)
 
 
 @pytest.mark.anyio
@@ -200,7 +201,8 @@ async def test_hook_stops_the_removal_of_a_broker_without_a_drain(tmp_path: Path
     async with MetaCluster(tmp_path, size=1, lease_s=60, session_s=120) as cluster, cluster.client() as client:
         await bootstrapped(cluster, brokers=3)
         (holder, *_) = (await client.view()).slots[0].replicas
-        await client.admin(meta.AdminRequest(configure=meta.Configure(rebalance=False)))  # the new broker gets no slot
+        # the new broker gets no slot
+        await client.admin(meta.AdminRequest(configure=meta.Configure(rebalance=False)))
         await client.register(register("box-mq9-broker-3"))
         env = {**os.environ, "PATH": program_path(), "MQ9_META": ",".join(cluster.addresses)}
 

@@ -89,7 +89,8 @@ def test_compose_rejects_an_invalid_file(tmp_path: Path) -> None:
 def test_every_variable_is_a_setting(plain: dict[str, dict[str, Any]]) -> None:
     settings = {f"MQ9_{name.upper()}" for name in FIELDS} | {f"MQ9_META_{name.upper()}" for name in META_FIELDS}
     named = {name for service in plain.values() for name in service.get("environment", {})} | image_environment().keys()
-    assert not {name for name in named if name.removesuffix("_FILE") not in settings} - {"MQ9_URL", "HOME"}  # of the agent
+    # of the agent
+    assert not {name for name in named if name.removesuffix("_FILE") not in settings} - {"MQ9_URL", "HOME"}
 
 
 def test_file_contains_no_secret(plain: dict[str, dict[str, Any]]) -> None:
@@ -256,7 +257,8 @@ def test_cluster_gets_the_data_of_the_single_broker(composition: Composition) ->
     single.read_line()
     Cli(f"nats://{composition.addresses['single']}:4222").ok("mailbox", "create", "orders")
     assert single.stop() == 0
-    (composition.directory / "broker1-single").symlink_to("single")  # the second mount of the volume
+    # the second mount of the volume
+    (composition.directory / "broker1-single").symlink_to("single")
     composition.up()
     Cli(f"nats://{composition.addresses['broker2']}:4222").ok("mailbox", "info", "orders", "--timeout", "60")
     assert composition.spawn("single").wait(HEALTHY_S) == 1

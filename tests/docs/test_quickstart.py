@@ -80,8 +80,10 @@ def run(example: Example, server: ServerProcess, directory: Path) -> str:
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ.get("PATH", "")))
     token = str(server.values.get("token", ""))
     env = {**os.environ, "PATH": path, "MQ9_URL": server.url, "MQ9_TOKEN": token, "NO_COLOR": "1", "COLUMNS": "120"}
-    if example.kind in ("sh", "python"):  # the compilers of other languages need their files in the home directory
-        env["HOME"] = str(directory)  # the programs of the reader share an agent key, also those that an MCP client starts
+    # the compilers of other languages need their files in the home directory
+    if example.kind in ("sh", "python"):
+        # the programs of the reader share an agent key, also those that an MCP client starts
+        env["HOME"] = str(directory)
         del env["MQ9_AGENT_KEY"]
     env["OTEL_INSTRUMENTATION_A2A_SDK_ENABLED"] = "false"  # otherwise the SDK prints a warning
     done = subprocess.run(

@@ -35,7 +35,7 @@ def mq9_lines(url: str, *arguments: str) -> list[str]:
     done = subprocess.run(
         [*MQ9, *arguments], env=user_environment(url), stdin=subprocess.DEVNULL, capture_output=True, text=True,
         timeout=TIMEOUT_S, check=False,
-    )  # fmt: skip
+    )
     assert done.returncode == 0, f"mq9 {' '.join(arguments)} exited {done.returncode}:\n{done.stdout}{done.stderr}"
     return done.stdout.splitlines()
 
@@ -98,7 +98,7 @@ class Terminal:
             [sys.executable, "-c", AT_TERMINAL, *self._command],
             stdin=other_side, stdout=other_side, stderr=other_side,
             env={**user_environment(self._url), "TERM": "xterm"}, start_new_session=True,
-        )  # fmt: skip
+        )
         os.close(other_side)
         return self
 

@@ -75,7 +75,7 @@ def test_example_without_a_broker_fails_with_one_error(name: str) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", EXAMPLES / f"{name}.py"], env=user_environment(url), stdin=subprocess.DEVNULL,
         capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
-    )  # fmt: skip
+    )
     assert (done.returncode, done.stdout) == (1, "")
     *before, last = done.stderr.splitlines()
     assert re.search(f"(no server at|cannot connect to) {url}: ", last)

@@ -74,7 +74,7 @@ def test_edge_commands_survive_a_crash_while_the_device_works(server: ServerProc
     executed = [line for line in example.lines if line.startswith("pump: executed: ")]
     assert [line.removeprefix("pump: executed: ") for line in executed] == [
         "close the valve (critical)", "restart the camera (urgent)", "set pressure to 2.4 bar (normal)", "upload the logs (low)",
-    ]  # fmt: skip
+    ]
 
 
 @pytest.mark.slow

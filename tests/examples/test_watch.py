@@ -161,7 +161,7 @@ def test_watch_of_an_unknown_mailbox_fails_at_once(shared_server: ServerProcess)
         done = subprocess.run(
             [*MQ9, "watch", "watch.nobody", *options], env=user_environment(shared_server.url), capture_output=True, text=True,
             timeout=TIMEOUT_S, check=False,
-        )  # fmt: skip
+        )
         assert (done.returncode, done.stderr) == (5, "error: mailbox watch.nobody does not exist (MAILBOX_NOT_FOUND)\n")
 
 

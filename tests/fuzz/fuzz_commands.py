@@ -37,7 +37,8 @@ def one_input(data: bytes) -> None:
     broker.advance(61)
     for _, _, payload in client.received:
         assert b'"INTERNAL"' not in payload, payload
-    if command not in (b"AGENT.REGISTER", b"AGENT.REPORT", b"AGENT.DISCOVER"):  # the registry replies from its own thread
+    # the registry replies from its own thread
+    if command not in (b"AGENT.REGISTER", b"AGENT.REPORT", b"AGENT.DISCOVER"):
         assert client.received, "no reply"
     client.received.clear()
 

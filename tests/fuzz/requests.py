@@ -52,7 +52,7 @@ VALUES = st.recursive(
 AGENT_FIELDS = (
     "name", "mailbox", "payload", "agent_card", "ttl", "heartbeat", "status", "state", "tags", "agent_id", "description",
     "skills", "mail_address", "agent_info",
-)  # fmt: skip
+)
 FIELDS = {
     (b"MAILBOX", b"CREATE"): bodies.CreateRequest.__struct_fields__,
     (b"MAILBOX", b"LS"): bodies.ListRequest.__struct_fields__,

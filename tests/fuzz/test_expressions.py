@@ -16,7 +16,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 CHARS = 250
-GROWTH = 16  # the second text is this many times as long: linear time grows by 16, quadratic time by 256
+# the second text is this many times as long: linear time grows by 16, quadratic time by 256
+GROWTH = 16
 GROWTH_MAX = 64
 NOISE_S = 0.01  # the clock may advance in steps of this size; quadratic time is far above it
 ROUNDS = 5  # the best of them counts, because other processes slow down single runs
@@ -48,8 +49,10 @@ Apply = Callable[[Any], object]  # applies an expression to a text
 def _expressions(module: str, text: str) -> Iterator[tuple[str, Apply, bool]]:
     """The name of each expression of a module, the methods that the module may use, and whether it reads bytes."""
     for name, value in vars(import_module(module)).items():
-        pattern = getattr(value, "__self__", value)  # some constants are a method of the expression, for example `search`
-        if isinstance(pattern, re.Pattern) and re.search(rf"(?m)^{name}\b", text):  # not an imported one
+        # some constants are a method of the expression, for example `search`
+        pattern = getattr(value, "__self__", value)
+        # not an imported one
+        if isinstance(pattern, re.Pattern) and re.search(rf"(?m)^{name}\b", text):
             methods = (
                 [value] if pattern is not value else [pattern.findall, *([pattern.fullmatch] if ".fullmatch(" in text else [])]
             )

@@ -24,16 +24,16 @@ from tests.cluster.in_process_cluster import InProcessCluster
 from tests.protocols.jetstream.clients import JsClient
 
 REFUSAL = f"more than {JSON_DEPTH_MAX} levels"
-DEPTHS = (JSON_DEPTH_MAX + 1, 950, 4000)  # the last ones are near the end of Python's stack, and after it
+# the last ones are near the end of Python's stack, and after it
+DEPTHS = (JSON_DEPTH_MAX + 1, 950, 4000)
 Site = tuple[JsClient, str, str]  # a client, a mailbox, and a stream with the consumer C
 
 # Every request that is in none of these sets must refuse a deep body.
 MESSAGES = {"MSG.SEND", "MAILBOX.MSG"}
 WITHOUT_JSON = {
-    "MAILBOX.INFO", "MAILBOX.REMOVE", "MAILBOX.LIST", "MAILBOX.DELETE", "MSG.DONE", "MSG.DELETE", "MSG.CANCEL", "TASK.DELETE",
-    "TASK.RESUME",
-    "WAIT.END", "OBJECT.PUT", "AGENT.SEND", "ACCESS.GET", "WEBHOOK.GET", "WEBHOOK.REMOVE", "PEER.DATA", "PEER.STATUS",
-    "AGENT.ROUTE",
+    "MAILBOX.INFO", "MAILBOX.REMOVE", "MAILBOX.LIST", "MAILBOX.DELETE", "MSG.DONE", "MSG.DELETE",
+    "MSG.CANCEL", "TASK.DELETE", "TASK.RESUME", "WAIT.END", "OBJECT.PUT", "AGENT.SEND",
+    "ACCESS.GET", "WEBHOOK.GET", "WEBHOOK.REMOVE", "PEER.DATA", "PEER.STATUS", "AGENT.ROUTE",
     "INFO", "STREAM.DELETE",
 }  # fmt: skip
 # Without access control and peers, nobody reads their bodies.

@@ -107,7 +107,8 @@ def test_damaged_requests_end_at_most_their_connection(
         data[position % len(data)] = value
     with RawClient(server.host, server.port) as client:
         client.connect()
-        with contextlib.suppress(OSError):  # the server may close the connection before the end of the data
+        # the server may close the connection before the end of the data
+        with contextlib.suppress(OSError):
             send_cut(client, bytes(data), cuts)
             client.socket.shutdown(socket.SHUT_WR)
         for frame in client.expect_closed():

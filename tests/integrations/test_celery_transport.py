@@ -180,7 +180,8 @@ def test_replies_are_in_a_mailbox_that_expires(shared_server: ServerProcess, url
     queue = Queue(str(uuid.uuid4()), auto_delete=True)
     with Connection(url) as worker:
         worker.Producer().publish("result", routing_key=queue.name)
-        addresses = list(worker.transport.router.mailboxes(queue.name))  # the message is in one, also at midnight
+        # the message is in one, also at midnight
+        addresses = list(worker.transport.router.mailboxes(queue.name))
     assert receive(connection, [queue], 1, no_ack=True)[0].payload == "result"
     with mq9.connect_sync(shared_server.url) as client:
         mailboxes = [client.mailbox_create(address, exist_ok=True) for address in addresses]
@@ -303,7 +304,8 @@ def test_busy_sender_loses_nothing_with_its_second_connection(connection: Any) -
     until(lambda: link.try_find(link.target.name("queue", "jobs"), "none") == [])
     send(connection, "jobs", 2, headers={"task": "any"})
     connection.Producer().publish(0, routing_key="missing", headers={"task": "any"})
-    link._direct._socket.shutdown(socket.SHUT_RD)  # the broker gets the next task, but its reply is lost
+    # the broker gets the next task, but its reply is lost
+    link._direct._socket.shutdown(socket.SHUT_RD)
     send(connection, "jobs", 3, 4, headers={"task": "any"})
     assert (stored(connection, "jobs"), stored(connection, "missing")) == ([1, 2, 3, 4], [0])
 
@@ -359,7 +361,7 @@ def test_one_of_several_servers_is_enough(shared_server: ServerProcess, namespac
         ("mq9://me:s?ret=1@host", "%3F"), ("mq9://host?tls_key=-----BEGIN secret", "path of a file"),
         ("redis://:secret@host", "must begin with mq9://"),
     ],
-)  # fmt: skip
+)
 def test_wrong_url_names_its_cause(wrong: str, text: str) -> None:
     with pytest.raises(ImproperlyConfigured, match=text) as caught:
         read_target([wrong], {}, 5)
@@ -373,7 +375,7 @@ def test_wrong_url_names_its_cause(wrong: str, text: str) -> None:
         "mq9://secret@a:1,secret@b:2", "mq9://me:secret;secret@a", "mq9://a?password=p&secret=1", "mq9://a?credentials=secret",
         "mq9s://secret@a;mq9s://secret@b", "mq9://me:secret/secret#secret@a",
     ],
-)  # fmt: skip
+)
 def test_logs_show_no_secret(secret: str) -> None:
     app = Celery(broker=secret, backend=secret, set_as_current=False)
     app.conf.update(broker_transport_options={"credentials": "secret"}, other_urls=[secret])

@@ -144,7 +144,7 @@ def test_inbox_without_a_mailbox_is_empty(cli: Cli) -> None:
         ({"hook_event_name": "stop"}, {"followup_message": "text"}),
         ({"hook_event_name": "sessionStart"}, {"additional_context": "text"}),
     ],
-)  # fmt: skip
+)
 def test_hook_replies_in_the_form_of_its_host(event: dict[str, object], reply: dict[str, object] | None) -> None:
     assert hook_reply(event, "text") == reply
 

@@ -25,7 +25,8 @@ import pytest
 HERE = Path(__file__).parent
 FETCH_TIMEOUT_S = 240
 FETCH_ATTEMPTS = 3  # a registry can fail for a moment
-GENERATED = ("node_modules", "dist", "target", "__pycache__")  # folders that builds in the repository create
+# folders that builds in the repository create
+GENERATED = ("node_modules", "dist", "target", "__pycache__")
 BUILD_TIMEOUT_S = 840
 Commands = list[list[str]]
 # Error texts of npm, Go, Maven, Cargo and `_run` if the package registry is not reachable.
@@ -47,7 +48,8 @@ class Program:
     name: str
     folder: str
     tools: tuple[str, ...] = ()
-    fetch: tuple[tuple[str, ...], ...] = ()  # needs a package registry; without one, the tests are skipped
+    # needs a package registry; without one, the tests are skipped
+    fetch: tuple[tuple[str, ...], ...] = ()
     build: tuple[tuple[str, ...], ...] = ()  # compiles; an error is a failure
     command: tuple[str, ...] = ()
     needs: Callable[[], str] = lambda: ""  # a missing requirement other than the tools, or ""
@@ -153,7 +155,7 @@ def _run(command: list[str], directory: Path, timeout_s: float) -> str:
         done = subprocess.run(
             command, cwd=directory, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s,
             check=False,
-        )  # fmt: skip
+        )
     except subprocess.TimeoutExpired:
         return f"{command[0]} took more than {timeout_s:.0f} s"
     return "" if done.returncode == 0 else (done.stderr + done.stdout).strip() or f"{command[0]} exited {done.returncode}"

@@ -56,7 +56,7 @@ async def test_v1_client_receives_messages_of_the_current_client(shared_server: 
     expected = [(f"stored {word}", V1_PRIORITIES[word]) for word in ("critical", "urgent", "normal")]
     assert [(each.payload.decode(), each.priority.value) for each in stored] == [
         *expected, ("kept", "normal"), ("stored low", "low"),
-    ]  # fmt: skip
+    ]
     assert [(each.payload.decode(), each.priority.value) for each in live] == [
         (f"live {word}", V1_PRIORITIES[word]) for word in ("critical", "urgent", "normal", "low")
     ]

@@ -31,7 +31,7 @@ class NatsCli:
         done = subprocess.run(
             [*self.command, *arguments], input=stdin, capture_output=True, text=True, env=self.env, timeout=RUN_TIMEOUT_S,
             check=False,
-        )  # fmt: skip
+        )
         assert done.returncode == 0, f"{arguments}: {done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 

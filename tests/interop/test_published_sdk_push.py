@@ -49,7 +49,8 @@ async def restart(server: ServerProcess, *subscribers: Any, how: str = "stopped"
         subscriber._nc._reconnected_cb = callback(event)
     if how == "killed":
         for subscriber in subscribers:
-            await subscriber._nc.flush()  # if the kill is between a write and its receipt, the broker repeats the write
+            # if the kill is between a write and its receipt, the broker repeats the write
+            await subscriber._nc.flush()
         server.kill()
     server.restart()
     async with asyncio.timeout(TIMEOUT_S):

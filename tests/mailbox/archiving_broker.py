@@ -28,7 +28,9 @@ class ArchivingBroker(InProcessBroker):
         super().close()
         for thread in threading.enumerate():
             if thread.name.startswith("mq9-archive"):
-                thread.join()  # it uses `random` to repeat a request, which would disturb the property test after this one
+                # it uses `random` to repeat a request, which would disturb the property test after
+                # this one
+                thread.join()
 
     def begin_to_archive(self) -> None:
         """Begin with the oldest messages, without waiting for the archiver's next round."""

@@ -54,7 +54,8 @@ class Oracle:
         self.messages: dict[int, Message] = {}
         self.last_id = 0
         self.groups: dict[str, OracleGroup] = {}
-        self.sent_ids: dict[str, tuple[int, int]] = {}  # idempotency id -> msg_id, end of the window
+        # idempotency id -> msg_id, end of the window
+        self.sent_ids: dict[str, tuple[int, int]] = {}
         self.delayed: list[tuple[int, int, Message, int]] = []  # due, order, message, ttl in ms
         self.order = 0
 

@@ -120,7 +120,7 @@ def test_event_has_the_client_the_size_and_the_trace() -> None:
     assert sent == {
         "user": "anna", "method": "none", "address": "127.0.0.1", "command": "MSG.SEND", "mailbox": "box", "msg_ids": [[1, 1]],
         "count": 1, "bytes": 5, "result": "ok", "trace_id": trace_id,
-    }  # fmt: skip
+    }
     broker.close()
 
 

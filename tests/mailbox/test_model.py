@@ -105,7 +105,7 @@ class MailboxMachine(RuleBasedStateMachine):
                 delay_ms=0, ttl_ms=0, sent_id=sent_id, window_ms=WINDOW_S * 1000,
             )
             for payload, tier, sent_id in messages
-        ]  # fmt: skip
+        ]
         assert [(reply["msg_id"], reply.get("duplicate", False)) for reply in replies] == expected
 
     @rule(

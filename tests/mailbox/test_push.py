@@ -175,7 +175,8 @@ def test_unflushed_message_survives_restart(broker: InProcessBroker, *, is_flush
     sender.send("box", b"a")
     if is_flushed_later:
         slow.unstall()
-        sender.send("box", b"b")  # its commit contains the acknowledgement of the first message; it is not flushed itself
+        # its commit contains the acknowledgement of the first message; it is not flushed itself
+        sender.send("box", b"b")
     broker.restart()
     later = broker.client()
     later.subscribe(b"MAILBOX.MSG.box.*", b"workers")

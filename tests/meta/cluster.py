@@ -44,7 +44,7 @@ T = TypeVar("T")
 FAST: dict[str, Any] = {
     "barrier_s": 0.1, "log_entries_max": 2000, "log_entries_kept": 500, "secret": SECRET, "disk_reserve": 0,
     "monitor_port": -1,
-}  # fmt: skip
+}
 
 
 async def until(what: str, probe: Callable[[], Awaitable[T | None]], deadline_s: float = DEADLINE_S) -> T:
@@ -112,7 +112,7 @@ class MetaCluster:
         values = {
             "node": name, "members": members, "host": place.host, "port": place.api_port, "raft_host": place.host,
             "raft_port": place.raft_port, "data_dir": self.data(name), **self._settings,
-        }  # fmt: skip
+        }
         words = {key: [flag(key)] if value is True else [flag(key), str(value)] for key, value in values.items()}
         return [word for key in words if key not in SECRETS for word in words[key]]
 

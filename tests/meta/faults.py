@@ -46,7 +46,8 @@ def _damaged(content: bytes, fault: str, old: bytes, rng: random.Random) -> byte
         return content[: rng.choice([place * PAGE_BYTES, rng.randrange(len(content))])]
     if fault == "changed bit":
         page = bytearray(pages[place])
-        position = rng.choice([rng.randrange(len(page)), rng.randrange(160), -rng.randrange(160)])  # LMDB fills both ends first
+        # LMDB fills both ends first
+        position = rng.choice([rng.randrange(len(page)), rng.randrange(160), -rng.randrange(160)])
         page[position % len(page)] ^= 1 << rng.randrange(8)
         pages[place] = bytes(page)
     elif fault == "zeroed page":

@@ -29,7 +29,7 @@ from meta_service.snapshot import APPLIED_KEY, Incoming
 TUNING = Tuning(
     heartbeat_s=500, election_min_s=2000, election_max_s=3000, step_down_s=1e9, log_entries_max=12, log_entries_kept=3,
     peer_wait_s=1e6,
-)  # fmt: skip
+)
 IN_FLIGHT_MAX = 60
 
 
@@ -91,8 +91,10 @@ class Running:
         self.history = History(self.disk)
         others = [other for other in fleet.names if other != name]
         self.raft = fleet.kind(name, others, self.disk, self.history, Wire(fleet, name), TUNING)
-        self.raft._SyncObj__otherNodes = dict.fromkeys(self.raft._peers.values()).keys()  # a set has no repeatable order
-        self.raft.admission._wait_s = 0  # a crash deletes the messages of all elections in which the node voted
+        # a set has no repeatable order
+        self.raft._SyncObj__otherNodes = dict.fromkeys(self.raft._peers.values()).keys()
+        # a crash deletes the messages of all elections in which the node voted
+        self.raft.admission._wait_s = 0
 
     def crash(self) -> None:
         self.raft.close()

@@ -31,7 +31,8 @@ class Planned:
 
     def __init__(self, brokers: int, copies: int = 3, slots: int = 256, level: int = SHARDS) -> None:
         self.view, self.rev, self.now_s = View(), 0, 0.0
-        self.done: Counter[str] = Counter()  # the commands of each kind, and the slots that were "copied"
+        # the commands of each kind, and the slots that were "copied"
+        self.done: Counter[str] = Counter()
         self.kept: set[int] = set()
         self.full: set[str] = set()
         self.can_reshape = self.can_copy = True
@@ -49,7 +50,8 @@ class Planned:
         try:
             RULES[kind](change, op)
         except Refused as refused:
-            if refused.outcome != meta.STALE:  # another command of the same turn has changed the shard
+            # another command of the same turn has changed the shard
+            if refused.outcome != meta.STALE:
                 raise
             return
         check(change)

@@ -35,7 +35,8 @@ from mq9.v1 import raft_pb2 as pb
 SLOTS = 4
 TUNING = Tuning(log_entries_max=120, log_entries_kept=20)
 FOLLOWER = replace(TUNING, election_min_s=100.0, election_max_s=101.0)
-LEADER = replace(TUNING, step_down_s=100.0)  # of such a follower: also on a busy machine, the roles must stay
+# of such a follower: also on a busy machine, the roles must stay
+LEADER = replace(TUNING, step_down_s=100.0)
 
 
 class _Quiet:
@@ -91,7 +92,7 @@ def run_engines(directory: Path, nodes: int, *options: str, follower: str = "") 
             peers={other: address for other, address in addresses.items() if other != name},
             directory=directory / name, port=port, tuning=tuning, barrier_s=0.05,
             sync="nosync" not in options, defaults=ClusterDefaults(SLOTS, 1, 1),
-        )  # fmt: skip
+        )
         engines.append(Engine(engine_options, QUIET))
         if "hasty" in options:
             engines[-1].raft.__class__ = HastyRaft

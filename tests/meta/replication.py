@@ -172,7 +172,8 @@ class World:
         return [broker for broker in self.brokers.values() if broker.leads and broker.up]
 
     def write(self, broker: Broker) -> None:
-        if len(broker.log) < max(broker.high, broker.start) + 6:  # producers wait for acknowledgements
+        # producers wait for acknowledgements
+        if len(broker.log) < max(broker.high, broker.start) + 6:
             self.values += 1
             broker.log.append((broker.epoch, self.values))
 
@@ -285,7 +286,8 @@ class World:
 
     def restart(self, broker: Broker) -> None:
         if self.view.brokers[broker.name].disk_id != broker.disk:
-            self.fence(broker.name)  # a broker with another disk can register only after the old session has ended
+            # a broker with another disk can register only after the old session has ended
+            self.fence(broker.name)
         broker.up = True
         broker.view, broker.known = meta.Slot(), {}
         self.register(broker)
@@ -323,7 +325,8 @@ class World:
             self.cut = set(self.rng.sample([*NAMES, "meta"], self.rng.randint(1, 2))) if is_cut else set()
 
     def check(self) -> None:
-        if self.slot.lost_disk:  # the disk with the only copy is missing, so there must be no leader
+        # the disk with the only copy is missing, so there must be no leader
+        if self.slot.lost_disk:
             if self.slot.primary:
                 raise RecordLost(f"{self.slot.primary} leads a lost slot")
             return

@@ -104,7 +104,7 @@ def test_the_wait_lasts_two_election_timeouts(tmp_path: Path) -> None:
         message = {
             "type": "append_entries", "term": 1, "commit_index": index, "last_index": index,
             "prevLogIdx": index - 1, "prevLogTerm": index - 2, "entries": [(b"\0x", index, 1)],
-        }  # fmt: skip
+        }
         node.on_message("p1", message)
         node.tick()
     assert node.journal.last_index == 3

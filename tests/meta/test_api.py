@@ -150,7 +150,8 @@ async def test_a_leaving_broker_is_fenced_at_once(tmp_path: Path) -> None:
         incarnations = {each.id: each.incarnation for each in view.brokers}
         async with cluster.client() as client:
             (leaving, *_) = led
-            await client.leave(meta.LeaveRequest(node=leaving, incarnation=incarnations[leaving] + 100))  # another session
+            # another session
+            await client.leave(meta.LeaveRequest(node=leaving, incarnation=incarnations[leaving] + 100))
             assert (await broker(client, leaving)).state == meta.ALIVE
             for _ in range(2):  # the broker may repeat the request
                 await client.leave(meta.LeaveRequest(node=leaving, incarnation=incarnations[leaving]))
@@ -204,7 +205,7 @@ async def test_a_report_about_or_by_an_unknown_session_is_ignored(single: MetaCl
         for node, incarnation, suspect, suspected in (
             ("one", one.incarnation, "nobody", 1), ("nobody", 1, "one", one.incarnation),
             ("other", other + 1, "one", one.incarnation), ("other", other, "one", one.incarnation + 5),
-        ):  # fmt: skip
+        ):
             request = meta.ReportPeerRequest(node=node, incarnation=incarnation, suspect=suspect, suspect_incarnation=suspected)
             assert not (await client.report_peer(request)).taken
 
@@ -228,7 +229,8 @@ async def test_a_heartbeat_waits_for_a_barrier(tmp_path: Path) -> None:
             for name in others:
                 cluster.processes[name].signal(19)
             async with cluster.client(deadline_s=1.0) as client:
-                with pytest.raises(Mq9Error) as caught:  # the request takes longer than the interval of barriers
+                # the request takes longer than the interval of barriers
+                with pytest.raises(Mq9Error) as caught:
                     await client.view()
             assert caught.value.code == "UNAVAILABLE"
             renewed = beating.renewed
@@ -500,7 +502,7 @@ async def test_a_node_without_settings_is_a_cluster(tmp_path: Path) -> None:
         *command("--data-dir", str(tmp_path / "data"), "--monitor-port", "-1"),
         *("--port", str(ports[0]), "--raft-port", str(ports[1])),
         stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
+    )
     assert process.stdout is not None
     line = (await process.stdout.readline()).decode()
     data = (tmp_path / "data").resolve()

@@ -88,7 +88,8 @@ def test_a_broker_that_restarts_again_and_again_gets_nothing() -> None:
 def test_a_broker_that_falls_behind_gets_nothing() -> None:
     cluster = Cluster()
     for number in range(12):
-        for slot, isr in ((number, "ab"), (number, "abc")):  # it leaves an in-sync set every few seconds, and returns
+        # it leaves an in-sync set every few seconds, and returns
+        for slot, isr in ((number, "ab"), (number, "abc")):
             del cluster.view.slots[slot].isr[:]
             cluster.view.slots[slot].isr.extend(isr)
             cluster.run(QUIET_S / 3)

@@ -80,7 +80,8 @@ def test_restart_of_all_machines_does_not_believe_a_single_clock() -> None:
 
     assert returns("b1")[0] == -off_ms
     leader.clock.advance(1)
-    assert leader.heartbeat("b1", time_ms=leader.now_ms() - off_ms)[0] == -off_ms  # it has taken the time of the reply
+    # it has taken the time of the reply
+    assert leader.heartbeat("b1", time_ms=leader.now_ms() - off_ms)[0] == -off_ms
     assert returns("b2") == (0, 0)
     assert returns("b3") == (0, 0)
 

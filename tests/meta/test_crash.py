@@ -156,7 +156,8 @@ async def test_a_node_with_an_empty_disk_becomes_a_member(tmp_path: Path) -> Non
     async with MetaCluster(tmp_path, **STORE) as cluster:
         await bootstrapped(cluster)
         async with Load(cluster) as load:
-            await load.acknowledged(3000)  # the journal has fewer entries, so the empty node needs a snapshot
+            # the journal has fewer entries, so the empty node needs a snapshot
+            await load.acknowledged(3000)
             wiped = next(name for name in cluster.names if name != "n0")
             cluster.kill(wiped)
             shutil.rmtree(cluster.data(wiped))

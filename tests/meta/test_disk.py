@@ -101,7 +101,8 @@ def test_later_commits_do_not_change_a_snapshot(disk: Disk) -> None:
 
 def test_a_failed_write_is_a_storage_failure(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
-    disk.write().commit()  # now the transaction has ended, as after an error of LMDB: later writes must fail, not vanish
+    # now the transaction has ended, as after an error of LMDB: later writes must fail, not vanish
+    disk.write().commit()
     with pytest.raises(Mq9Error) as caught:
         disk.put(NODE, b"a", b"1")
     assert caught.value.code == "STORAGE_FAILED"

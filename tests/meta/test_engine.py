@@ -50,7 +50,8 @@ def test_every_request_gets_a_result_if_the_disk_fails(tmp_path: Path, small_dis
         while leader.failure is None:
             assert len(requests) < REQUESTS_MAX, "the disk does not fill"
             requests += burst(leader, len(requests))
-            wait(requests[: -4 * BURST], TIMEOUT_S)  # some requests are always in progress, also when the disk fails
+            # some requests are always in progress, also when the disk fails
+            wait(requests[: -4 * BURST], TIMEOUT_S)
         assert 0 < len(failures_of(requests)) < len(requests)
     finally:  # the threads of Raft would disturb later tests
         for engine in engines:

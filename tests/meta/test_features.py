@@ -146,7 +146,7 @@ async def test_the_level_waits_for_the_last_old_meta_node(tmp_path: Path) -> Non
             QUIET,
         )
         for name in ("n0", "n1")
-    ]  # fmt: skip
+    ]
     with ExitStack() as stack:  # engines that stay after a failure would disturb other tests
         for engine in engines:
             engine.start()
@@ -167,7 +167,8 @@ async def check_levels(engines: list[Engine], addresses: dict[str, tuple[str, in
         command = pb.MetaCommand(register=register("b", feature_level=FEATURE_LEVEL))
         assert commit(engines, command).outcome == meta.OK
         assert commit(engines, pb.MetaCommand(barrier=pb.Barrier())).outcome == meta.OK
-        found = [engine.state.view.brokers.get("b") for engine in engines]  # the follower may not know the broker yet
+        # the follower may not know the broker yet
+        found = [engine.state.view.brokers.get("b") for engine in engines]
         return max(broker.feature_level for broker in found if broker is not None)
 
     # The third node connects and announces a feature level, but takes no part in Raft.
@@ -197,7 +198,7 @@ def test_data_from_before_feature_levels_opens(tmp_path: Path) -> None:
     view = engine.state.view
     assert {broker.id: broker.state for broker in view.brokers.values()} == {
         "a": meta.ALIVE, "b": meta.ALIVE, "c": meta.DRAINING, "d": meta.FENCED,
-    }  # fmt: skip
+    }
     assert [(slot.primary, slot.epoch, list(slot.removing)) for slot in view.slots.values()][:2] == [
         ("a", 1, ["b"]),
         ("b", 1, []),

@@ -62,7 +62,8 @@ def test_numbers_fall_only_in_a_cluster_without_data() -> None:
 
 @pytest.mark.anyio
 async def test_restarted_meta_node_follows_its_new_settings(tmp_path: Path) -> None:
-    times: dict[str, Any] = {"lease_s": 60, "session_s": 120}  # no session ends by itself in this test
+    # no session ends by itself in this test
+    times: dict[str, Any] = {"lease_s": 60, "session_s": 120}
     async with MetaCluster(tmp_path, size=1, replication_factor=1, min_in_sync=1, **times) as cluster:
         await bootstrapped(cluster)
     higher = MetaCluster(

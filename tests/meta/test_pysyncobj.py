@@ -82,11 +82,14 @@ def test_no_reachable_method_unpickles() -> None:
     """raft.py replaces the methods of PySyncObj that unpickle, or never calls them."""
     replaced = {"__sendAppendEntries", "__doApplyCommand", "__tryLogCompaction"}  # in raft.py
     unreachable = {
-        "__parseChangeClusterRequest",  # only with dynamicMembershipChange, which is off, and from __doApplyCommand
+        # only with dynamicMembershipChange, which is off, and from __doApplyCommand
+        "__parseChangeClusterRequest",
         "__onMessageReceived",  # only for append_entries, which raft.py handles itself
-        "setCodeVersion", "addNodeToCluster", "removeNodeFromCluster",  # utility messages, which cannot be sent in frames
-        "newFunc", "replicatedImpl", "replicated",  # replicated methods, which the meta service does not have
-    }  # fmt: skip
+        # utility messages, which cannot be sent in frames
+        "setCodeVersion", "addNodeToCluster", "removeNodeFromCluster",
+        # replicated methods, which the meta service does not have
+        "newFunc", "replicatedImpl", "replicated",
+    }
     tree = ast.parse(inspect.getsource(pysyncobj.syncobj))
     pickling = {
         function.name

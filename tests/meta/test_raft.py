@@ -130,7 +130,8 @@ class ForgetsVotes(RaftNode):
 @pytest.mark.parametrize(
     ("kind", "seed"),
     [
-        pytest.param(AlwaysTruncates, 0, marks=pytest.mark.long),  # the schedules need twenty seconds to find it
+        # the schedules need twenty seconds to find it
+        pytest.param(AlwaysTruncates, 0, marks=pytest.mark.long),
         (RepliesBeforeItsDisk, 15),
         (CountsItselfBeforeItsDisk, 1),
         (VotesWithAnEmptyDisk, 9),
@@ -183,7 +184,7 @@ class Bench:
                 "prevLogIdx": previous[0], "prevLogTerm": previous[1],
                 "entries": [(b"\0" + command, first + place, each) for place, (each, command) in enumerate(entries)],
             },
-        )  # fmt: skip
+        )
         self.node.tick()
         return self.sent_messages("next_node_idx")[-1]
 
@@ -368,7 +369,7 @@ def test_one_fsync_precedes_all_replies_of_a_turn(bench: Bench) -> None:
         message = {
             "type": "append_entries", "term": 1, "commit_index": 1, "last_index": number + 2, "prevLogIdx": number + 1,
             "prevLogTerm": 1 if number else 0, "entries": [(b"\0x", number + 2, 1)],
-        }  # fmt: skip
+        }
         bench.node.on_message("p1", message)
     assert bench.sent_messages("next_node_idx") == []
     term_and_vote = bench.disk.commits - before
@@ -400,7 +401,7 @@ def test_entries_with_pickled_data_stop_the_node(bench: Bench) -> None:
     message = {
         "type": "append_entries", "term": 1, "commit_index": 2, "last_index": 2, "prevLogIdx": 1, "prevLogTerm": 0,
         "entries": [(b"\x03" + b"cos\nsystem\n(S'false'\ntR.", 2, 1)],
-    }  # fmt: skip
+    }
     bench.node.on_message("p1", message)
     with pytest.raises(RaftBroken, match="kind 3"):
         bench.node.tick()

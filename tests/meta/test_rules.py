@@ -159,7 +159,8 @@ def test_a_broker_with_a_new_disk_leaves_the_in_sync_set(world: World) -> None:
     world.run(rules.register, register("a"))
     world.run(rules.register, register("b"))
     world.alter("a", "a", "b")
-    world.view.brokers["b"].state = meta.FENCED  # as if it was fenced, but the slot has not changed yet
+    # as if it was fenced, but the slot has not changed yet
+    world.view.brokers["b"].state = meta.FENCED
     world.run(rules.register, register("b", disk_id=b"new"))
     assert list(world.slot().isr) == ["a"]
 
@@ -379,7 +380,8 @@ def run_controller(world: World) -> int:
             try:
                 world.run(RULES[op], getattr(command, op))
             except Refused as refused:
-                if refused.outcome != meta.STALE:  # another command of the same plan changed the slot
+                # another command of the same plan changed the slot
+                if refused.outcome != meta.STALE:
                     raise
         in_flight = [slot for slot in world.view.slots.values() if slot.adding]
         for name in BROKERS:
@@ -389,7 +391,7 @@ def run_controller(world: World) -> int:
             change = meta.IsrChange(
                 slot=slot.slot, epoch=slot.epoch, ver=slot.ver, isr=members,
                 incarnations=[world.incarnation(name) for name in members],
-            )  # fmt: skip
+            )
             request = meta.AlterIsrRequest(node=slot.primary, incarnation=world.incarnation(slot.primary), changes=[change])
             world.run(rules.alter_isr, request)
     raise AssertionError("the controller plans commands without end")

@@ -51,7 +51,8 @@ class BrokerModel:
     next_heartbeat_s: float = 0.0
     fenced_at_s: float = float("inf")
     replaced_at_s: float = float("inf")  # a broker that was elected early delivers from then on
-    blind_lease_until_s: float = float("-inf")  # the part of the lease that is valid for a view without that election
+    # the part of the lease that is valid for a view without that election
+    blind_lease_until_s: float = float("-inf")
 
 
 @dataclass
@@ -59,8 +60,10 @@ class MetaModel:
     clock: Clock
     sessions: Sessions | None = None
     believes_until_s: float = float("inf")
-    waiting: list[tuple[int, float]] = field(default_factory=list)  # heartbeats: incarnation, time on the broker's clock
-    log: list[tuple[float, str, tuple[object, ...]]] = field(default_factory=list)  # in order; each commits at its time or later
+    # heartbeats: incarnation, time on the broker's clock
+    waiting: list[tuple[int, float]] = field(default_factory=list)
+    # in order; each commits at its time or later
+    log: list[tuple[float, str, tuple[object, ...]]] = field(default_factory=list)
     barrier_in_flight: bool = False
     next_barrier_s: float = 0.0
     next_check_s: float = 0.0
@@ -100,7 +103,8 @@ class World:
         if self.rng.random() < 0.002:
             self.elect()
         if self.rng.random() < 0.003:
-            self.quiet_until_s = self.now_s + self.rng.expovariate(0.4)  # the broker is disconnected or paused
+            # the broker is disconnected or paused
+            self.quiet_until_s = self.now_s + self.rng.expovariate(0.4)
         self.send_heartbeat()
         due = [letter for letter in self.mail if letter[0] <= self.now_s]
         self.mail = [letter for letter in self.mail if letter[0] > self.now_s]
@@ -206,7 +210,8 @@ class World:
         if broker.row.incarnation == incarnation and broker.row.state != meta.FENCED:
             self.demotions += 1
             broker.blind_lease_until_s = broker.lease_until_s
-            broker.replaced_at_s = self.now_s + hold_ms / 1000 / self.rng.uniform(*self.rates)  # on the clock of the new leader
+            # on the clock of the new leader
+            broker.replaced_at_s = self.now_s + hold_ms / 1000 / self.rng.uniform(*self.rates)
 
 
 def run(seeds: int, kind: type[Sessions] = Sessions, rates: tuple[float, float] = RATES) -> None:

@@ -97,7 +97,8 @@ def random_command(rng: random.Random, view: View) -> pb.MetaCommand:
     for _ in range(rng.randint(0, 4)):
         floors.floors.add(mailbox=rng.randrange(9), consumer=rng.randrange(3), tier=rng.randrange(3), floor=rng.randrange(1000))
     disk = name.encode() + (b"new%d" % rng.randrange(3) if rng.random() < 0.2 else b"")
-    level = FEATURE_LEVEL if view.config.feature_level or rng.random() < 0.5 else 0  # the cluster is upgraded at some time
+    # the cluster is upgraded at some time
+    level = FEATURE_LEVEL if view.config.feature_level or rng.random() < 0.5 else 0
     waited_ms = rng.randrange(30_000)
     positions = [
         meta.SlotPosition(slot=each.slot, epoch=each.epoch, position={"offset": rng.randrange(3)}, waited_ms=waited_ms)

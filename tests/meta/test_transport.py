@@ -147,7 +147,7 @@ async def test_messages_arrive_unchanged(pair: Couple) -> None:
     message = {
         "type": "append_entries", "term": 3, "commit_index": 5, "last_index": 900, "prevLogIdx": 7, "prevLogTerm": 2,
         "entries": entries,
-    }  # fmt: skip
+    }
     pair[0].transport.send("b", message)
     pair[0].transport.send("b", VOTE)
 
@@ -221,7 +221,8 @@ async def test_a_hello_with_a_field_of_a_newer_release_is_valid(pair: Couple) ->
     """The MAC includes the unknown field, so a node of this release must keep it when it computes the MAC."""
     stranger = await Stranger.to(pair[0])
     challenge = await stranger.challenge()
-    newer = pb.Hello.FromString(hello(challenge, b"").SerializeToString() + b"\xc0\x3e\x07")  # field 1000 is 7
+    # field 1000 is 7
+    newer = pb.Hello.FromString(hello(challenge, b"").SerializeToString() + b"\xc0\x3e\x07")
     newer.mac = hello_mac(SECRET, challenge.nonce, newer)
     stranger.send(frame(newer.SerializeToString()))
     length = LENGTH.unpack(await stranger.reader.readexactly(4))[0]
@@ -309,7 +310,8 @@ async def test_a_damaged_frame_closes_the_connection(pair: Couple, damage: str) 
     assert await stranger.is_closed()
     await rejected(pair[0])
     assert pair[0].received == []
-    await connected(pair)  # the stranger had replaced the connection of the real peer, which is back
+    # the stranger had replaced the connection of the real peer, which is back
+    await connected(pair)
 
 
 async def test_silent_connections_are_closed(pair: Couple) -> None:
@@ -348,7 +350,7 @@ async def test_messages_for_a_peer_that_does_not_read_are_dropped(pair: Couple) 
     message = {
         "type": "append_entries", "term": 1, "commit_index": 1, "last_index": 2, "prevLogIdx": 1, "prevLogTerm": 0,
         "entries": [(command, 2, 1)],
-    }  # fmt: skip
+    }
     for _ in range(80):  # the event loop does not run between these calls, so nothing is written
         pair[0].transport.send("b", message)
     assert connection.transport.get_write_buffer_size() < limits.META_PEER_PENDING_BYTES_MAX + 2 * len(command)

@@ -63,7 +63,8 @@ def test_the_end_of_the_session_removes_only_the_record() -> None:
     world.assign("a", "b", "c")
     brokers, slots = dict(world.view.brokers), dict(world.view.slots)
     first = world.run(rules.register, without_storage("x")).incarnation
-    assert world.run(rules.register, without_storage("x")).incarnation > first  # a restart need not wait
+    # a restart need not wait
+    assert world.run(rules.register, without_storage("x")).incarnation > first
     with pytest.raises(Refused):
         world.run(rules.fence, pb.Fence(node="x", incarnation=first))
     world.fence("x")

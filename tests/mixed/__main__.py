@@ -33,7 +33,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument(
         "--faults", type=lambda text: text.split(","), default=[],
         help="only these, in this order, again and again:\n" + "\n".join([*FAULTS, f"{SABOTAGE} (must cause violations)"]),
-    )  # fmt: skip
+    )
     parser.add_argument("--keep", type=Path, help="a new directory for the logs, the history, and the data after a violation")
     arguments = parser.parse_args()
     if unknown := set(arguments.faults) - {*FAULTS, SABOTAGE}:
@@ -53,7 +53,8 @@ async def _main(arguments: argparse.Namespace) -> None:
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, running.cancel)
         history = await running
-    os._exit(1 if history.verdict.found else 0)  # after an interruption, clients would try to connect for ever
+    # after an interruption, clients would try to connect for ever
+    os._exit(1 if history.verdict.found else 0)
 
 
 if __name__ == "__main__":

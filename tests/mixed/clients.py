@@ -19,7 +19,7 @@ CLOSE_S: Final = 10
 NATS_OPTIONS: Final = {
     "max_reconnect_attempts": -1, "reconnect_time_wait": 0.25, "ping_interval": 2, "max_outstanding_pings": 3,
     "connect_timeout": 3, "dont_randomize": True,
-}  # fmt: skip
+}
 
 
 class Clients:
@@ -70,7 +70,8 @@ class Clients:
 
     async def close(self) -> None:
         tasks, self._tasks = self._tasks, set()
-        while tasks := {task for task in tasks if task.cancel()}:  # `wait_for` of Python 3.11 can lose a cancellation
+        # `wait_for` of Python 3.11 can lose a cancellation
+        while tasks := {task for task in tasks if task.cancel()}:
             await asyncio.wait(tasks, timeout=CLOSE_S / 2)
         connections, self._connections = self._connections, []
         await asyncio.gather(*map(_close, connections))

@@ -62,7 +62,8 @@ class MixedCluster(Cluster):
         self.damaged: set[str] = set()  # these may still have damage that they have not found
         self._history = history
         self._expected: set[str] = set()  # the processes that should run
-        self._threads = ThreadPoolExecutor(2 * len(HOSTS))  # starts wait for each other, so each one needs a thread
+        # starts wait for each other, so each one needs a thread
+        self._threads = ThreadPoolExecutor(2 * len(HOSTS))
         key, user = new_api_key("us")
         access = directory / "eu.access"
         access.write_text(f"{user}\nus may send >\n")
@@ -71,7 +72,7 @@ class MixedCluster(Cluster):
         self.peer = ServerProcess(
             directory / PEER, command=[*self._wrap(PEER), *COMMAND], host=hosts[PEER], port=port, cluster_name=PEER,
             peers="us", token=self.token, access_file=access, **SETTINGS,
-        )  # fmt: skip
+        )
         link = {"cluster_name": "us", "peers": f"{PEER}=nats://{hosts[PEER]}:{port}", "peer_key": key}
         for name in BROKERS:
             ports = {f"{each}_port": free_ports(1)[0] for each in PROTOCOLS}

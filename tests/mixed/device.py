@@ -58,7 +58,8 @@ class Device:
         self._has_session = False
         self._writer: asyncio.StreamWriter | None = None
         self._ids = cycle(range(1, 65_536))
-        self._unconfirmed: dict[int, tuple[Publish | Subscribe | Ack, asyncio.Event]] = {}  # by packet id
+        # by packet id
+        self._unconfirmed: dict[int, tuple[Publish | Subscribe | Ack, asyncio.Event]] = {}
         self._unreleased: set[int] = set()  # packet ids of received messages with QoS 2
 
     def forget_packets(self) -> None:

@@ -25,7 +25,8 @@ from tests.mixed.history import History
 from tests.mixed.load import Load
 
 AFTER_SESSION_S: Final = 1.5 * DEFAULT_TIMES["session_s"]
-DURATIONS_S: Final = (2, AFTER_SESSION_S, 2 * AFTER_SESSION_S)  # shorter than a lease, longer than a session, and much longer
+# shorter than a lease, longer than a session, and much longer
+DURATIONS_S: Final = (2, AFTER_SESSION_S, 2 * AFTER_SESSION_S)
 BETWEEN_BREAKS_S: Final = 8
 KILOBITS_PER_S: Final = (64, 256, 1024)
 
@@ -317,7 +318,7 @@ def named(*faults: Fault) -> dict[str, Fault]:
 PROCESS_FAULTS: Final = named(
     kill_broker, kill_kv_leader, kill_meta, kill_peer, kill_all, kill_two, pause_then_kill, pause_broker, pause_kv_leader,
     pause_meta, pause_all, restart, empty_disk, empty_meta_disk,
-)  # fmt: skip
+)
 NETWORK_FAULTS: Final = named(
     unplug, partition, cut_from_meta, cut_two_brokers, cut_one_way, slow_one_way, copy_while_links_break, cut_peer
 )

@@ -24,7 +24,8 @@ T = TypeVar("T")
 # The longest wait for anything that must happen. It is so long that only a cluster that is stuck reaches it, not a slow one.
 PATIENCE_S: Final = 240.0
 RETRY_S: Final = 0.25
-FAILURES: Final = (Mq9Error, nats.errors.Error, OSError)  # of requests during a fault; timeouts are OSErrors
+# of requests during a fault; timeouts are OSErrors
+FAILURES: Final = (Mq9Error, nats.errors.Error, OSError)
 
 now: Final = time.monotonic
 

@@ -27,7 +27,7 @@ from tests.mixed.workloads.workers import FairKeys, Files, Groups, Tasks
 WORKLOADS: Final[list[type[Workload]]] = [
     Pipeline, Transfers, Schedules, Federation, Tasks, Steps, Groups, Files, FairKeys, Moving, Watch, WorkQueue,
     *(each for each in (Amqp, Http, Kafka) if f"protocols.{each.__name__.lower()}" in FOLDERS),
-]  # fmt: skip
+]
 if "protocols.mqtt" in FOLDERS:
     from tests.mixed.workloads.devices import Mqtt
 

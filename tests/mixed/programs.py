@@ -20,7 +20,8 @@ import mq9
 from tests.cluster.load import pause
 from tests.mixed.verdict import Kind, Verdict
 
-KINDS: Final = {"step": 6, "retried": 1, "ask": 2, "call": 2, "sleep": 2, "signal": 4, "parallel": 2}  # with their weights
+# with their weights
+KINDS: Final = {"step": 6, "retried": 1, "ask": 2, "call": 2, "sleep": 2, "signal": 4, "parallel": 2}
 NAMES: Final = ("a", "b")  # so few that calls share them
 SLEEPS_S: Final = (0, 0.05, 1.2)  # only the last one is long enough to end a run
 PAUSES_S: Final = (0, 0, 0.3, 1.3)  # of the caller before a signal
@@ -58,7 +59,8 @@ def random_program(seed: object) -> list[Operation]:
         own, operations = next(numbers), []
         for kind in rng.choices(list(KINDS), weights, k=rng.randint(1, 3) if depth else rng.randint(2, 6)):
             operations.append(operation := Operation(kind, next(numbers), rng.choice(NAMES)))
-            if kind in ("sleep", "signal"):  # they have no input, so only their names tell branches apart
+            # they have no input, so only their names tell branches apart
+            if kind in ("sleep", "signal"):
                 operation.name, operation.seconds = f"{kind}{own}", rng.choice(SLEEPS_S)
             if kind in ("ask", "call") and rng.random() < 0.3:
                 operation.name = None
@@ -103,7 +105,8 @@ class Journal:
         self.values: dict[tuple[str, int], set[str]] = defaultdict(set)  # that a call has returned
         self.repeated: set[tuple[str, int]] = set()
         self.subtasks: dict[tuple[str, int], set[str]] = defaultdict(set)  # their ids
-        self.answers: dict[tuple[str, int], set[str]] = defaultdict(set)  # that the broker has confirmed
+        # that the broker has confirmed
+        self.answers: dict[tuple[str, int], set[str]] = defaultdict(set)
 
     def check(self, verdict: Verdict, subject: str, job: Job, sent: list[list]) -> None:
         """The task has completed. `sent` are the messages of the steps."""
@@ -197,7 +200,8 @@ class Interpreter:
         result = await task.step(
             operation.name, think, operation.number, new_text("") if operation.has_new_input else text, **options
         )
-        if was_stored:  # only here, because a run that has lost its lease may begin a step, but cannot store it
+        # only here, because a run that has lost its lease may begin a step, but cannot store it
+        if was_stored:
             self.journal.repeated.add(key)
         return result
 

@@ -37,7 +37,8 @@ from tests.support.process import running_processes
 MAINTENANCE: Final = named(join_or_drain, join_or_drain_in_fault, crash_at_split, restore, restore_meta, rebuild_meta)
 FAULTS: Final = PROCESS_FAULTS | NETWORK_FAULTS | DISK_FAULTS | FULL_DISK_FAULTS | MAINTENANCE
 SABOTAGE: Final = "sabotage"  # the name of a fault that must cause violations
-EXTRA: Final = ("join-or-drain-in-fault", "restore-meta", "fill-disks") * 2  # these have many forms, so they occur more often
+# these have many forms, so they occur more often
+EXTRA: Final = ("join-or-drain-in-fault", "restore-meta", "fill-disks") * 2
 ROUND_FAULTS: Final = 10
 
 

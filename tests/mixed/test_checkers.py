@@ -56,7 +56,8 @@ FIRST, SECOND = Attempt(1, 10), Attempt(1, 11)
         (Attempts(), [FIRST, SECOND], [FIRST, SECOND], {REPEATED}),
         (Attempts(confirmed={FIRST: 0, SECOND: 0}), [SECOND], [SECOND], {WRONG}),
         (Attempts(refused={FIRST}), [FIRST], [FIRST], {WRONG}),
-        (Attempts(), [FIRST, Attempt(2, 12)], [FIRST, Attempt(2, 12)], {WRONG}),  # a backup has the output, but not its input
+        # a backup has the output, but not its input
+        (Attempts(), [FIRST, Attempt(2, 12)], [FIRST, Attempt(2, 12)], {WRONG}),
     ],
 )
 def test_outputs(attempts: Attempts, left: list[Attempt], right: list[Attempt], expected: set[Kind]) -> None:
@@ -82,7 +83,8 @@ def test_tasks(results: dict[int, Any], outputs: list[list[int]], expected: set[
     ("calls", "expected"),
     [
         ([Call(1, "a", 1, 0, 1), Call(2, "b", 3, 0, 1), Call(2, "a", 2, 1, 2)], set()),
-        ([Call(1, "a", 1, 0, 9), Call(2, "a", 1, 1, 2), Call(2, "a", 2, 2, 3)], set()),  # the first worker has lost its lease
+        # the first worker has lost its lease
+        ([Call(1, "a", 1, 0, 9), Call(2, "a", 1, 1, 2), Call(2, "a", 2, 2, 3)], set()),
         ([Call(1, "a", 1, 0, 2), Call(2, "a", 2, 1, 3)], {WRONG}),
         ([Call(1, "a", 2, 0, 1), Call(2, "a", 1, 1, 2)], {WRONG}),
         ([Call(1, "a", 1, 0, 1), Call(1, "a", 2, 1, 2), Call(1, "a", 1, 2, 3)], {REPEATED}),
@@ -118,7 +120,8 @@ def write(begin_s: float, value: str, expected: int, revision: int | None, durat
     [
         ([read(2.5, 1, "first"), write(4, "b", 1, None), read(6, 2, "a")], set()),
         ([write(4, "b", 2, None, math.inf), write(5, "c", 2, None), read(7, 3, "b")], set()),
-        ([write(4, "b", 2, None, math.inf), write(5, "c", 2, None)], set()),  # no read has shown whether `b` is stored
+        # no read has shown whether `b` is stored
+        ([write(4, "b", 2, None, math.inf), write(5, "c", 2, None)], set()),
         ([read(4, 1, "first")], {WRONG}),
         ([read(4, 0, "")], {WRONG}),
         ([write(2, "b", 1, 2)], {LOST}),

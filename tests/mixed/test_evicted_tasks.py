@@ -22,7 +22,8 @@ from tests.support.server import ServerProcess
 
 # ruff: noqa: F811  # the tests use the fixture
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("make_server")]  # so that --cluster selects them
+# so that --cluster selects them
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("make_server")]
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +95,8 @@ def test_operator_finds_and_empties_a_full_mailbox(small: ServerProcess, chromiu
                 await (await client.submit("kept", "go")).result()
 
     cli = Cli(small.url)
-    assert cli.ok("mailbox", "info", "evicted", "--json").json["bytes"] > 0.75 * MAILBOX_BYTES  # these tasks can give way
+    # these tasks can give way
+    assert cli.ok("mailbox", "info", "evicted", "--json").json["bytes"] > 0.75 * MAILBOX_BYTES
     cli.ok("mailbox", "create", "kept", "--public", "--task-keep", "2d")
     assert "172800 s" in cli.ok("mailbox", "info", "kept").out
     asyncio.run(fill())

@@ -53,7 +53,8 @@ class Trial:
     async def _keep_broker(self):
         while True:
             await self._restarts.get()
-            self._server.start()  # blocks the event loop, so no worker connects or crashes meanwhile
+            # blocks the event loop, so no worker connects or crashes meanwhile
+            self._server.start()
 
     async def _keep_worker(self, concurrency):
         while True:

@@ -28,7 +28,8 @@ def mixed(directory: Path, *arguments: str) -> tuple[int, str]:
         try:
             output, _ = process.communicate()
         finally:
-            process.terminate()  # at the time limit of the test: the program then ends its processes
+            # at the time limit of the test: the program then ends its processes
+            process.terminate()
     print(output)  # noqa: T201  # pytest shows it after a failure
     return process.returncode, output
 
@@ -87,8 +88,9 @@ def test_every_checker_notices_sabotage(tmp_path: Path) -> None:
     found = set(re.findall(r"VIOLATION ([\w.$]+)0\b[^:]*: \d+ (lost|repeated|wrongly confirmed)", output))
     lost = {"pipe.in", "session", "dead", "tasks.in", "groups", "files.kept", "$js.KV_watched", "robot", "DEVICES", "offline"}
     repeated = {
-        "pipe.in", "pipe.left", "pipe.far", "session", "dead", "ticks.every", "ticks.cron", "far", "near", "tasks.out", "groups",
-        "files.kept", "watched", "COPY", "JOBS", "robot", "online", "offline",
+        "pipe.in", "pipe.left", "pipe.far", "session", "dead", "ticks.every", "ticks.cron", "far",
+        "near", "tasks.out", "groups", "files.kept", "watched", "COPY", "JOBS", "robot", "online",
+        "offline",
     }  # fmt: skip
     if "protocols.mqtt" not in FOLDERS:
         lost, repeated = (names - {"robot", "DEVICES", "online", "offline"} for names in (lost, repeated))

@@ -15,7 +15,8 @@ LINE_CHARACTERS_MAX: Final = 900
 class Kind(StrEnum):
     LOST = "lost"  # a confirmed operation, or its consequence, is missing
     REPEATED = "repeated"
-    WRONG = "wrongly confirmed"  # a reply or a delivery contradicts another one: a stale read, a wrong result, a wrong order
+    # a reply or a delivery contradicts another one: a stale read, a wrong result, a wrong order
+    WRONG = "wrongly confirmed"
     FAILED = "other failures"  # a process ends, logs a traceback, or does not recover
 
 

@@ -46,7 +46,8 @@ class Bridge:
                 for frame in parser.feed(data):
                     if isinstance(frame, Ping):
                         writer.write(encoder.PONG)
-                    elif isinstance(frame, Subscribe):  # a client that only sends requests has one subscription
+                    elif isinstance(frame, Subscribe):
+                        # a client that only sends requests has one subscription
                         sid = frame.sid
                     elif isinstance(frame, Publish):
                         await self._announce(frame)

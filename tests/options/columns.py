@@ -48,7 +48,8 @@ async def _update(scene: Scene, **fields: object) -> str:
     await _begin(scene)
     message = await scene.take()
     scene.is_continued = "wait" in fields
-    task = message.task.rpartition("/")[2].partition(".")[0]  # the id of a sealed task has a further part
+    # the id of a sealed task has a further part
+    task = message.task.rpartition("/")[2].partition(".")[0]
     await scene.worker.command("TASK.UPDATE", scene.box, task, fields={"fence": message.fence, **fields})
     return task
 

@@ -60,14 +60,17 @@ class Scene:
         self.to = "jobs"  # as the sender names it
         self.sent_s = 0.0  # when the options of the message began to apply
         self.attempts = 0  # since then
-        self.is_continued = False  # the worker gets the first message of a task under the id of another one
+        # the worker gets the first message of a task under the id of another one
+        self.is_continued = False
         self.copies = 1  # that its session should have
         self.receipts: list[mq9.Receipt] = []
         self.tasks: list[mq9.Task] = []
         self.groups: list[mq9.TaskGroup] = []
         self.gone: set[str] = set()  # no worker may get these messages any more
-        self.deliver: Callable[[str, Sending], Awaitable[None]] = self.send_now  # the way of messages into the mailbox
-        self.interrupt: Callable[[], None] = lambda: None  # repeats the event while an option is at work
+        # the way of messages into the mailbox
+        self.deliver: Callable[[str, Sending], Awaitable[None]] = self.send_now
+        # repeats the event while an option is at work
+        self.interrupt: Callable[[], None] = lambda: None
         self.wire: Wire | None = None
         self.site: Site
         self.bridge: Bridge

@@ -139,7 +139,8 @@ async def test_agent_does_not_get_the_message(option: str, event: str, kind: str
 def test_each_cell_has_a_decision() -> None:
     assert list(TABLE) == [(option, event) for option in OPTIONS for event in EVENTS]
     assert set(TABLE.values()) <= set(DECISIONS)
-    assert {option for option, event, _ in cells("yes") if event == "restart"} == OPTIONS.keys()  # each has a control
+    # each has a control
+    assert {option for option, event, _ in cells("yes") if event == "restart"} == OPTIONS.keys()
 
 
 def test_each_exception_is_on_the_page_of_its_feature() -> None:
@@ -177,7 +178,7 @@ def test_each_option_and_event_of_the_product_is_known() -> None:
     product = {
         *wire.SendOptions.__annotations__, *header_names, *table.SendOptions.__struct_fields__, *Attempts._fields,
         *[command.name for command in COMMANDS.values()], *Outcome, *TaskState,
-    }  # fmt: skip
+    }
     known = set(OTHERS.split()) | {cause for event in EVENTS.values() for cause in event.causes.split()}
     for option in OPTIONS.values():
         known |= {*option.sending.options, *option.headers.split(), *option.fields.split()}

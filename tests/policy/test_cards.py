@@ -58,7 +58,8 @@ def test_line_for_agents_comes_first_and_can_tag(scene: Scene) -> None:
         reply_of(scene, eve, command, {**AGENT, "description": AWS_KEY, "policy_tags": []})
     [agent] = agents_of(scene)
     assert agent["policy_tags"] == agent["report"]["policy_tags"] == ["policy:secret"]
-    assert reply_of(scene, eve, "AGENT.REPORT", {"name": "hr.bot"})["code"] == "FORBIDDEN"  # it still has its owner
+    # it still has its owner
+    assert reply_of(scene, eve, "AGENT.REPORT", {"name": "hr.bot"})["code"] == "FORBIDDEN"
 
 
 def test_only_addresses_that_cannot_work_are_errors() -> None:

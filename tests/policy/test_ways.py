@@ -51,7 +51,8 @@ def _acknowledge(site: Site, sends: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 WAYS: Final = {**test_ways.WAYS, "delayed": _delayed, "task": _task, "middle of a run": _long_run, "base64": _base64}
-LATER: Final = ("dead letter", "alternative")  # the broker passes these messages on: `unless=` does not apply
+# the broker passes these messages on: `unless=` does not apply
+LATER: Final = ("dead letter", "alternative")
 NO_QUARANTINE: Final = (*LATER, "task", "task of a peer", "NATS agent protocol", "A2A over MQTT", "schedule")
 
 
@@ -120,7 +121,7 @@ def test_run_keeps_its_order_around_findings(site: Site) -> None:
     assert replies[2] == {
         "error": "content policy: card (1) in the payload", "code": "POLICY_VIOLATION", "findings": {"card": 1},
         "line": "check > card=reject iban=tag secret=quarantine into=review",
-    }  # fmt: skip
+    }
     assert replies[7] == {"error": "", "msg_id": -1, "quarantined": True}
 
 

@@ -43,7 +43,8 @@ async def _nats_client(url: str) -> AsyncIterator[Any]:
     finally:
         with suppress(Exception):
             await client.close()
-        if (session := getattr(client._transport, "_client", None)) is not None:  # of a WebSocket that failed to connect again
+        # of a WebSocket that failed to connect again
+        if (session := getattr(client._transport, "_client", None)) is not None:
             await session.close()
 
 
@@ -76,7 +77,8 @@ async def _mqtt(server: ServerProcess, box: str) -> AsyncIterator[Send]:
     async def send(body: bytes) -> None:
         sent = client.publish(f"$mq9/{box}", body, qos=1)
         while not sent.is_published():
-            await asyncio.to_thread(sent.wait_for_publish, 0.01)  # briefly, because no cancellation ends a thread
+            # briefly, because no cancellation ends a thread
+            await asyncio.to_thread(sent.wait_for_publish, 0.01)
 
     try:
         yield send

@@ -185,4 +185,5 @@ class Http(Speaker):
 
 
 _ALL: Final[dict[str, type[Speaker]]] = {"mqtt": Mqtt, "kafka": Kafka, "amqp": Amqp, "http": Http}
-SPEAKERS: Final = {name: kind for name, kind in _ALL.items() if f"protocols.{name}" in FOLDERS}  # beside NATS
+# beside NATS
+SPEAKERS: Final = {name: kind for name, kind in _ALL.items() if f"protocols.{name}" in FOLDERS}

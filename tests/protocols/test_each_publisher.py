@@ -18,7 +18,8 @@ from tests.protocols.publishers import PORTS, PUBLISHERS, TIMEOUT_S, Send, store
 from tests.support.server import ServerProcess
 
 __all__ = ["nodes"]  # a fixture
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # of the libraries, in their failures
+# of the libraries, in their failures
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 LAST_REPLIES_S = 2.0  # for the clients to read what the broker has written before its end
 
@@ -94,7 +95,8 @@ async def test_planned_stop_of_a_member_confirms_what_it_stores(nodes: BrokerPro
     async with AsyncExitStack() as stack:
         await loops.start(stack, stopping)
         assert await asyncio.to_thread(stopping.stop) == 0
-        await asyncio.wait(loops.tasks, timeout=5)  # the libraries that connect again repeat their requests
+        # the libraries that connect again repeat their requests
+        await asyncio.wait(loops.tasks, timeout=5)
         await loops.end()
     assert await loops.differences(other.url) == {}
 

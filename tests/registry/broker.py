@@ -126,7 +126,8 @@ class RegistryBroker:
             self.loop.call_soon,
             RegistryHost(make_embedder=self._make_embedder),
         )
-        self.registry.background.loading_wait_s = TIMEOUT_S  # real time, so a busy machine would give partial results
+        # real time, so a busy machine would give partial results
+        self.registry.background.loading_wait_s = TIMEOUT_S
         self.registry.background.small_cards_max = self.small_cards_max
         self.registry.pauses.gap_ms_max = math.inf  # the time passes without ticks
         self.registry.start()

@@ -59,7 +59,8 @@ def test_agent_can_create_its_mailbox_after_the_first_message(tmp_path: Path) ->
     assert agent.command("MAILBOX.INFO.a.in")["max_deliver"] == 3
     assert fetch(agent, "a.in") == 1
     broker.advance(61)
-    assert agent.command("MAILBOX.INFO.a.in")["messages"] == 0  # it has expired, and the agent gets a new one
+    # it has expired, and the agent gets a new one
+    assert agent.command("MAILBOX.INFO.a.in")["messages"] == 0
     broker.close()
 
 

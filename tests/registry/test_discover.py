@@ -156,7 +156,7 @@ def test_query_may_be_any_text(fruit: RegistryBroker, field: str, query: str) ->
 @pytest.mark.fuzz
 @given(st.binary(max_size=200) | st.recursive(st.none() | st.integers() | st.text(), st.lists, max_leaves=5).map(
     lambda value: json.dumps({"text": value, "limit": value, "tags": value}).encode()
-))  # fmt: skip
+))
 def test_parse_discover_raises_only_request_errors(body: bytes) -> None:
     try:
         asked = parse_discover(body)
@@ -200,7 +200,8 @@ def test_pages_are_stable_while_agents_change(crowd: RegistryBroker, query: dict
     crowd.register("newcomer", description="sorts mail mail mail")
     crowd.call("unregister", {"name": first[0]})  # on the first page, which the client has read
     crowd.call("unregister", {"name": whole[12]})  # on the second page
-    crowd.register(whole[14], description="sorts mail otherwise")  # an existing agent with a new body
+    # an existing agent with a new body
+    crowd.register(whole[14], description="sorts mail otherwise")
     second = crowd.names(limit=10, page=2, **query)
     third = crowd.names(limit=10, page=3, **query)
     assert second == [name for name in whole[10:20] if name != whole[12]]
@@ -215,14 +216,16 @@ def test_each_connection_has_its_own_pages(crowd: RegistryBroker) -> None:
     assert other[0] == "newcomer"
     assert crowd.names(1, limit=10, page=2)[0] not in first
     assert crowd.names(2, limit=10, page=2)[0] == first[9]
-    assert crowd.names(3, limit=10, page=2)[0] == first[9]  # a connection without page 1 continues the newest ranking
+    # a connection without page 1 continues the newest ranking
+    assert crowd.names(3, limit=10, page=2)[0] == first[9]
 
 
 def test_ranking_expires_after_a_minute(crowd: RegistryBroker) -> None:
     first = crowd.names(limit=10)
     crowd.register("newcomer")
     crowd.clock.advance(61)
-    assert crowd.names(limit=10, page=2)[0] == first[9]  # the broker ranks again, so every agent moves by one position
+    # the broker ranks again, so every agent moves by one position
+    assert crowd.names(limit=10, page=2)[0] == first[9]
 
 
 @pytest.mark.slow

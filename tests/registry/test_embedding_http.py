@@ -143,10 +143,12 @@ def test_fallback_replaces_stopped_service(make_broker: MakeBroker) -> None:
         broker.register("others", description="eeee")
         assert broker.names(semantic="zzzzzz", mode="semantic")[0] == "letters"
         assert broker.discover(semantic="zzzzzz")["mode"] == "hybrid"
-    reply = broker.discover(semantic="eeee other")  # the service has stopped, so the search uses keywords
+    # the service has stopped, so the search uses keywords
+    reply = broker.discover(semantic="eeee other")
     assert reply["agents"][0]["name"] == "others"
     broker.run_until_indexed()
-    assert broker.discover(semantic="eeee nothing")["mode"] == "hybrid"  # the fallback has embedded all agents
+    # the fallback has embedded all agents
+    assert broker.discover(semantic="eeee nothing")["mode"] == "hybrid"
 
 
 def test_registry_follows_new_dimensions_of_service(make_broker: MakeBroker) -> None:
@@ -162,7 +164,8 @@ def test_registry_follows_new_dimensions_of_service(make_broker: MakeBroker) -> 
         broker.provider = second
         broker.restart()
         broker.run_until_indexed()
-        assert broker.discover(semantic="aaa a", mode="semantic")["mode"] == "keyword"  # the query shows the new dimensions
+        # the query shows the new dimensions
+        assert broker.discover(semantic="aaa a", mode="semantic")["mode"] == "keyword"
         broker.run_until_indexed()
         assert broker.discover(semantic="aa aa", mode="semantic")["mode"] == "semantic"
         broker.register("third", description="bbbb")

@@ -93,7 +93,8 @@ async def test_first_text_downloads_the_model(model_hub: Hub, make_server: Calla
 
     await until("the model to be used", is_semantic, 60)
     assert "failed" not in server.log  # after a failure, the next attempt would come much later
-    assert model_hub.paths == {f"/{hub.REPOSITORY}/resolve/{hub.REVISION}/{hub.NAME}"}  # no telemetry
+    # no telemetry
+    assert model_hub.paths == {f"/{hub.REPOSITORY}/resolve/{hub.REVISION}/{hub.NAME}"}
 
 
 @pytest.mark.slow

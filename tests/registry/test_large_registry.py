@@ -82,7 +82,8 @@ def test_load_uses_stored_terms_instead_of_the_card(make_broker, provider):
         terms = msgspec.structs.replace(record.terms.terms, details="marker")
         put_record(broker, name, VectorRecord(record.spaces, msgspec.structs.replace(record.terms, terms=terms)))
     restart(broker)
-    assert len(broker.names(text="marker")) >= len(CARDS) - 1  # the first card tells the vector space
+    # the first card tells the vector space
+    assert len(broker.names(text="marker")) >= len(CARDS) - 1
 
 
 @pytest.mark.parametrize("field", ["checksum", "analysis"])

@@ -54,7 +54,8 @@ def test_rows_of_expired_agent_are_deleted_after_restart(broker: RegistryBroker)
     broker.register("a", ttl=70, note="again")
     broker.call("report", {"name": "a"})
     broker.run_until_indexed()
-    broker.clock.advance(60)  # an agent that reports until the broker stops would get its `ttl` again
+    # an agent that reports until the broker stops would get its `ttl` again
+    broker.clock.advance(60)
     tick(broker)
     broker.stop()
     broker.clock.advance(11)

@@ -84,7 +84,8 @@ def server() -> Iterator[InProcessBroker]:
 
 @pytest.fixture
 def cluster() -> Iterator[InProcessCluster]:
-    nodes = InProcessCluster("abc", shards={range(SLOTS // 2): "a", range(SLOTS // 2, SLOTS): "b"})  # c leads nothing
+    # c leads nothing
+    nodes = InProcessCluster("abc", shards={range(SLOTS // 2): "a", range(SLOTS // 2, SLOTS): "b"})
     for host in nodes.brokers.values():
         host.broker.registry.join_cluster(partial(commit_of, host), SLOTS)
     yield nodes

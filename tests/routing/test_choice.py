@@ -42,7 +42,8 @@ def test_a_burst_levels_the_backlogs(fleet: Fleet) -> None:
     replies = fleet.submit_together([f"id{number}" for number in range(36)])
     counts = fleet.counts("one", "two", "six")
     assert sum(counts) == 42
-    assert max(counts) - min(counts) <= 6 * (len(fleet.clients) - 1)  # each broker makes up for the same difference
+    # each broker makes up for the same difference
+    assert max(counts) - min(counts) <= 6 * (len(fleet.clients) - 1)
     assert fleet.status(replies[0])["routing"]["reason"] == "least_backlog"
 
 

@@ -52,7 +52,8 @@ from mq9.lmdb_format.lmdb_file import DATA_FILE
 from tests.storage import workload
 
 BALLAST_BYTES = 64 * 1024
-IN_FLIGHT_MAX = 64  # commits of the workload in flight, because a server does not run ahead of its disk either
+# commits of the workload in flight, because a server does not run ahead of its disk either
+IN_FLIGHT_MAX = 64
 
 
 def write_line(text: str) -> None:

@@ -374,7 +374,8 @@ def test_auto_uses_thread_while_disk_is_slow() -> None:
     for _ in range(10):
         commit_once()
     assert commit_once() == "mq9-commit"
-    bench.store.sync_s = 0.8 * limits.INLINE_COMMIT_S_MAX  # faster, but not fast enough to return to the loop's thread
+    # faster, but not fast enough to return to the loop's thread
+    bench.store.sync_s = 0.8 * limits.INLINE_COMMIT_S_MAX
     for _ in range(200):
         commit_once()
     assert commit_once() == "mq9-commit"

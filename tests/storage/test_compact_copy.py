@@ -28,7 +28,8 @@ def test_copy_lacks_the_space_of_deleted_rows(tmp_path: Path, *, is_closed: bool
     _commit(store, dict.fromkeys(range(1, ROWS)))
     if is_closed:
         store.close()
-    shutil.copytree(tmp_path / "store", tmp_path / "data")  # otherwise, this is the state after a crash
+    # otherwise, this is the state after a crash
+    shutil.copytree(tmp_path / "store", tmp_path / "data")
     store.close()
     copy_data(tmp_path / "data", tmp_path / "copy")
     size, copied = ((tmp_path / name / "data.mdb").stat().st_size for name in ("data", "copy"))

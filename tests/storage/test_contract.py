@@ -158,7 +158,8 @@ def test_used_bytes_grow_with_data_and_shrink_with_deletes(store: Store) -> None
 
 def test_other_threads_see_complete_batches(store: Store, request: pytest.FixtureRequest) -> None:
     request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
-    sys.setswitchinterval(0.0001)  # otherwise the writer can wait 5 ms for the reader after each row
+    # otherwise the writer can wait 5 ms for the reader after each row
+    sys.setswitchinterval(0.0001)
     done = threading.Event()
     torn: list[object] = []
 

@@ -135,7 +135,8 @@ def test_damaged_record_is_reported_with_mailbox(data: Path, pages: Path, open_l
     store.close()
     mailbox, tier, msg_id = layout.unpack_message_key(key)
     content = pages.read_bytes()
-    for match in re.finditer(re.escape(value[-10:]), content):  # also in unused copies of the page, which does not matter
+    # also in unused copies of the page, which does not matter
+    for match in re.finditer(re.escape(value[-10:]), content):
         overwrite(pages, match.start(), bytes(10))
     report = verify_directory(data)
     expected = f"mailbox id {mailbox} tier {tier} message {msg_id}"
@@ -274,9 +275,11 @@ def test_start_after_crash_by_damage_is_rejected(data: Path, pages: Path, open_l
     store.close()
     original = pages.read_bytes()
     for match in re.finditer(re.escape(struct.pack("=HHHH", len(value), 0, 1, len(key)) + key), original):
-        overwrite(pages, match.start() + 2, struct.pack("=H", 0x7000))  # 1.8 GB: far beyond the end of the file
+        # 1.8 GB: far beyond the end of the file
+        overwrite(pages, match.start() + 2, struct.pack("=H", 0x7000))
     (data / DAMAGED_FOLDER / "repair").mkdir(parents=True)
-    (data / DAMAGED_FOLDER / "repair" / ACCEPTED_FILE).touch()  # otherwise the first start finds the damage in so small a file
+    # otherwise the first start finds the damage in so small a file
+    (data / DAMAGED_FOLDER / "repair" / ACCEPTED_FILE).touch()
     first = run("read_all", str(data))
     assert first.returncode == -signal.SIGBUS, f"LMDB did not read beyond the end of the file: {first.stdout}"
     for _ in range(2):

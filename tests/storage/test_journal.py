@@ -68,7 +68,8 @@ def test_recovery_can_crash(open_lmdb: OpenLmdb, tmp_path: Path) -> None:
     crashed = crash(store, tmp_path / "crashed")
     content = (crashed / JOURNAL_FILE).read_bytes()
     open_lmdb(crashed).close()
-    (crashed / JOURNAL_FILE).write_bytes(content)  # as before the start, but LMDB has written its pages again
+    # as before the start, but LMDB has written its pages again
+    (crashed / JOURNAL_FILE).write_bytes(content)
     assert len(open_lmdb(crashed).keys(Table.MESSAGE, b"", workload.END, 100)) == 5
 
 
@@ -105,4 +106,5 @@ def test_scattered_changes_bring_the_checkpoint_forward(open_lmdb: OpenLmdb) -> 
         store.commit(batch_of(*((Table.SUBJECT, key + b"%d" % turn, b"x") for key in keys[::3])))
         store.flush()
     store.close()
-    assert read_headers(store.directory).checkpoint.number == before.number + 3  # two belong to `close`
+    # two belong to `close`
+    assert read_headers(store.directory).checkpoint.number == before.number + 3

@@ -225,7 +225,8 @@ def test_ballast_is_allocated_after_the_data(open_lmdb: OpenLmdb, tmp_path: Path
     for number in range(20):
         store.commit(batch_of((Table.MESSAGE, b"%d" % number, os.urandom(200_000))))
         used = (check_file(path).last_page + 1) * store._page_bytes
-        assert path.stat().st_blocks * 512 >= used + ballast - 2 * 300_000  # the commit itself has used some of it
+        # the commit itself has used some of it
+        assert path.stat().st_blocks * 512 >= used + ballast - 2 * 300_000
 
 
 def test_file_system_without_allocation_has_no_ballast() -> None:
@@ -321,7 +322,8 @@ def test_closed_store_raises_errors(open_lmdb: OpenLmdb) -> None:
 def test_ascending_keys_before_other_rows_fill_their_pages(open_lmdb: OpenLmdb) -> None:
     store = open_lmdb(sync=False)
     store.commit(batch_of((Table.SUBJECT, b"z", b"x")))
-    rows = [(b"%020d" % number, bytes(70)) for number in range(5000)]  # with the 10 bytes that LMDB adds, 500 kB
+    # with the 10 bytes that LMDB adds, 500 kB
+    rows = [(b"%020d" % number, bytes(70)) for number in range(5000)]
     store.commit(batch_of(*((Table.SUBJECT, *row) for row in rows)))
     assert store.scan(Table.SUBJECT, b"0", b"z", 9999) == rows
     assert store.stat().used_bytes < 750_000

@@ -270,10 +270,13 @@ def outcome_of(directory: Path, commits: int, open_lmdb: OpenLmdb) -> str:
             open_lmdb(directory, crash_marker=True)
         return "refused"
     if findings:
-        return "damaged rows"  # a server warns, and returns an error to each request that reads one of them
+        # a server warns, and returns an error to each request that reads one of them
+        return "damaged rows"
     try:
         store = open_lmdb(directory, crash_marker=True)
-    except StorageError:  # after a crash, LMDB's list of free pages can be checked only when a start has restored the checkpoint
+    except StorageError:
+        # after a crash, LMDB's list of free pages can be checked only when a start has restored the
+        # checkpoint
         assert {finding.kind for finding in verify_directory(directory).findings} == {"structure"}
         return "refused"
     assert workload.check(store) == commits

@@ -68,7 +68,8 @@ def test_power_cut_keeps_acknowledged_commits(tmp_path: Path, options: tuple[str
 def test_replay_finds_losses(tmp_path: Path, missing: str) -> None:
     """The positive control: a replay that finds nothing here cannot find anything in the other tests."""
     trace = record(tmp_path, COMMITS, "checkpoints", missing)
-    cuts = CUTS // 2 if missing == "no_transaction" else CUTS // 4  # LMDB rarely uses a page that a recovery needs
+    # LMDB rarely uses a page that a recovery needs
+    cuts = CUTS // 2 if missing == "no_transaction" else CUTS // 4
     outcomes = replay(trace, tmp_path, cuts, seed=1)
     assert outcomes["intact"] < cuts, outcomes
 

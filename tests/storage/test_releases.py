@@ -139,7 +139,8 @@ def pack(name: str, directory: Path, *folders: str) -> None:
             content = path.read_bytes()
             if path.name == DATA_FILE:
                 meta = check_file(path)
-                content = content[: (meta.last_page + 1) * meta.page_bytes]  # without the space that is allocated ahead
+                # without the space that is allocated ahead
+                content = content[: (meta.last_page + 1) * meta.page_bytes]
             elif path.name == LOCK_FILE:
                 content = re.sub(rb"host=\S*", b"host=broker", content)
             entry = tarfile.TarInfo(str(path.relative_to(directory)))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-Command = Callable[[str, dict[str, Any]], dict[str, Any]]  # sends a request of the wire protocol, and returns its reply
+# sends a request of the wire protocol, and returns its reply
+Command = Callable[[str, dict[str, Any]], dict[str, Any]]
 _FETCH = {"group_name": "g", "deliver": "earliest", "encoding": "text", "config": {"fence": True, "max_wait_ms": 0}}
 
 

@@ -26,7 +26,7 @@ POLL_MS: Final = 20
 FLAGS: Final = (
     "--headless", "--remote-debugging-port=0", "--disable-gpu", "--disable-quic", "--disable-dev-shm-usage", "--no-first-run",
     "--hide-scrollbars", "--log-level=3", "--disable-background-networking", "--disable-component-update", "--disable-sync",
-)  # fmt: skip
+)
 
 
 def find() -> str | None:
@@ -77,7 +77,8 @@ class Browser:
         message = {"id": self._last_id, "method": method, "params": parameters}
         self._socket.send(json.dumps(message | ({"sessionId": self._session} if self._session else {})))
         reply: dict[str, Any] = {}
-        end = end or time.monotonic() + TIMEOUT_S  # for the reply, however many events come before it
+        # for the reply, however many events come before it
+        end = end or time.monotonic() + TIMEOUT_S
         while reply.get("id") != self._last_id:
             reply = json.loads(self._socket.recv(max(end - time.monotonic(), 0)))
             if reply.get("method") in {"Log.entryAdded", "Runtime.exceptionThrown"}:

@@ -18,19 +18,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, Final
 
-OWN: Final = ("mq9", "broker_node", "meta_service", "pysyncobj")  # packages whose objects are examined
+# packages whose objects are examined
+OWN: Final = ("mq9", "broker_node", "meta_service", "pysyncobj")
 # They have a limit, which a small number of things does not reach.
 CACHES: Final = {
     "FullBroker.routes", "Route", "broker_node.registry.analysis:compound_words", "AgentTable._by_slot", "TaskStore._recent",
     "ShardLog._sizes", "StorageBackend.recent_id_rows", "MemoryStore._nobody", "_Charge",
-}  # fmt: skip
+}
 HIDDEN: Final = "cycle:"
 _CODE: Final = (type, types.FunctionType, types.ModuleType, types.MethodType, types.BuiltinFunctionType)
 
 
 def census() -> Counter[str]:
     """The number of objects of each class of ours, and the entries in the containers that they refer to: `Class.attribute`."""
-    callbacks, gc.callbacks[:] = gc.callbacks[:], []  # those of the servers hide old objects from the garbage collector
+    # those of the servers hide old objects from the garbage collector
+    callbacks, gc.callbacks[:] = gc.callbacks[:], []
     gc.collect()
     counts = _hidden_cycles()
     objects = gc.get_objects()

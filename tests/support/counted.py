@@ -74,7 +74,8 @@ def _stores() -> list[LmdbStore]:
 def main() -> None:
     """The arguments are the command of the server: `python -m MODULE ...`."""
     _, _python, _m, module, *arguments = sys.argv
-    signal.pthread_sigmask(signal.SIG_BLOCK, {_CENSUS, _ROWS})  # the threads that begin later inherit this
+    # the threads that begin later inherit this
+    signal.pthread_sigmask(signal.SIG_BLOCK, {_CENSUS, _ROWS})
     threading.Thread(target=_wait, daemon=True).start()
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__", alter_sys=True)

@@ -13,9 +13,11 @@ from typing import Final
 
 @dataclass(frozen=True, kw_only=True)
 class Folder:
-    affects: tuple[str, ...] = ()  # folders and files of tests; a folder of tests also affects itself
+    # folders and files of tests; a folder of tests also affects itself
+    affects: tuple[str, ...] = ()
     word: str = ""  # a change also affects each file of tests that contains this word, in any case
-    language: str = ""  # of the conformance suite, it affects only the tests for this language, and those for none
+    # of the conformance suite, it affects only the tests for this language, and those for none
+    language: str = ""
 
 
 EVERYTHING: Final = Folder(affects=("tests", "sdk/conformance"))

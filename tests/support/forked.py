@@ -26,12 +26,13 @@ from typing import BinaryIO, Final
 _SINGLE: Final = (
     "broker_node.process.growing_server", "broker_node.process.ready", "broker_node.monitor.http", "broker_node.monitor.starting",
     "broker_node.storage.backup", "mq9.program", "tests.support.idle", "anyio._backends._asyncio", "encodings.idna", "uvloop",
-)  # fmt: skip
+)
 _CLUSTER: Final = (
     *_SINGLE, "broker_node.cluster.node", "broker_node.cluster.membership.self_repair", "broker_node.cluster.pubsub.router",
     "meta_service.server", "meta_service.monitor",
-)  # fmt: skip
-_READ_LATER: Final = ("MQ9_", "OTEL_", "OPENBLAS_", "ORT_", "PYTEST_CURRENT_TEST")  # no module of a template reads these
+)
+# no module of a template reads these
+_READ_LATER: Final = ("MQ9_", "OTEL_", "OPENBLAS_", "ORT_", "PYTEST_CURRENT_TEST")
 _NUMBER_BYTES: Final = 4
 
 
@@ -106,8 +107,9 @@ class Templates:
                 process = subprocess.Popen(
                     command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, env=self._env, start_new_session=True,
                     pass_fds=[self._reporting],
-                )  # fmt: skip
-            for last_step in (self._sockets[modules].close, process.wait, process.kill):  # they run in the other order
+                )
+            # they run in the other order
+            for last_step in (self._sockets[modules].close, process.wait, process.kill):
                 atexit.register(last_step)
         return self._sockets[modules]
 

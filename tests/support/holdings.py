@@ -26,7 +26,8 @@ from broker_node.protocols.jetstream.streams import copy_reads
 from mq9.access.passwords import PasswordVerifier
 from mq9.shares import Shares
 
-holds(for_requests="_running _waiting _clients")(PasswordVerifier)  # its package must not import the broker
+# its package must not import the broker
+holds(for_requests="_running _waiting _clients")(PasswordVerifier)
 holds(for_partitions="memory _entries")(LiveOutputs)
 holds(for_clients="_by_owner _by_reply _due")(TaskWatches)
 

@@ -40,8 +40,10 @@ Held = dict[str, int]
 LIMIT_S: Final = 45.0
 _ROUND_S: Final = 0.5  # after this time, a server reports what it still holds
 _SAMPLE_S: Final = 0.01
-_TEST_CLOCK_STEPS_S: Final = (0.0, 0.1, 0.4, *[1.0] * 5, *[5.0] * 12)  # together longer than any request waits for a broker
-_SIGNALS: Final = {False: signal.SIGWINCH, True: signal.SIGURG}  # by `disconnects`. A process that is not ready ignores both
+# together longer than any request waits for a broker
+_TEST_CLOCK_STEPS_S: Final = (0.0, 0.1, 0.4, *[1.0] * 5, *[5.0] * 12)
+# by `disconnects`. A process that is not ready ignores both
+_SIGNALS: Final = {False: signal.SIGWINCH, True: signal.SIGURG}
 _REPORT_BYTES_MAX: Final = 65_536
 
 holds()(InProcessClient)  # so that PARTS knows them
@@ -95,7 +97,8 @@ def _disconnect(part: Any) -> None:
                 task.cancel()
         case "SimulatedDevice":
             part.close()
-        case "ConnectedSession" if isinstance(part._owner.broker.hooks, ManualLoop):  # of a device without a connection
+        case "ConnectedSession" if isinstance(part._owner.broker.hooks, ManualLoop):
+            # of a device without a connection
             part.close(keeps_will=False, expiry_s=None)
         case _ if isinstance(part, InProcessClient) and part.presence.is_connected:
             part.close()
@@ -142,7 +145,8 @@ class IdleCheck:
     """The brokers of the tests in this process. The methods raise AssertionError with the names of the counters."""
 
     def __init__(self) -> None:
-        self.limit_s = float(os.environ.get("MQ9_TEST_IDLE_S", LIMIT_S))  # less finds tests that wait for a timeout here
+        # less finds tests that wait for a timeout here
+        self.limit_s = float(os.environ.get("MQ9_TEST_IDLE_S", LIMIT_S))
         self.unfinished: Iterable[str] = ()  # the counters that the present test may leave
         self._lock = threading.Lock()  # of the socket that receives
         self._brokers: list[Broker] = []  # with the clock of the test

@@ -33,5 +33,5 @@ class Issuer:
         """A token that the broker accepts for this time."""
         claims = {
             "iss": self.settings["oauth_issuer"], "aud": "mq9", "sub": subject, "exp": time.time() + valid_s - ACCESS_TOKEN_SKEW_S
-        }  # fmt: skip
+        }
         return jwt.encode(claims, self._key, "ES256", headers={"kid": str(self._keys)})

@@ -17,7 +17,8 @@ from mq9.testing.broker import InProcessBroker, InProcessClient
 from tests.cluster.in_process_cluster import InProcessCluster
 from tests.support.nats_in_process import Listener, NatsClient
 
-PLACES = ("server", "a", "b")  # of the clients. In a cluster, one of the two brokers does not lead their mailbox
+# of the clients. In a cluster, one of the two brokers does not lead their mailbox
+PLACES = ("server", "a", "b")
 EVE_KEY = f"mq9_{'e' * 16}_{'e' * 64}"
 BOSS_KEY = f"mq9_{'b' * 16}_{'b' * 64}"
 _BOSS = [
@@ -80,7 +81,8 @@ def open_scene(place: str, **settings: Any) -> Iterator[Scene]:
 class Running:
     """What eve has set up."""
 
-    acts: Callable[[], bool]  # gives it new work, lets time pass, and says whether it has acted. It uses no client of eve
+    # gives it new work, lets time pass, and says whether it has acted. It uses no client of eve
+    acts: Callable[[], bool]
     shown: Callable[[], object]  # the reply in which an owner reads why it has stopped
 
 
@@ -88,6 +90,7 @@ class Running:
 class Situation:
     activity: Activity
     set_up: Callable[[Scene], Running]  # fails an assertion if the broker refuses a request of eve
-    needs: tuple[str, ...]  # such as "subscribe hr.>". Without any one, it cannot be set up, and does not act
+    # such as "subscribe hr.>". Without any one, it cannot be set up, and does not act
+    needs: tuple[str, ...]
     other_grants: tuple[str, ...] = ()  # only for `set_up`; in the same form
     settings: Mapping[str, Any] = field(default_factory=dict)

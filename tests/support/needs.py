@@ -33,7 +33,8 @@ _MARKS: Final = {
     "pika": _SLOW,
     "aio_pika": _SLOW,
 }
-_CLUSTER_COMMANDS: Final = ({"cluster", "up"}, {"--workers"}, {"-m", "tests.mixed"})  # words of a command line
+# words of a command line
+_CLUSTER_COMMANDS: Final = ({"cluster", "up"}, {"--workers"}, {"-m", "tests.mixed"})
 _OWN: Final = ("tests.", "sdk.")
 _ONLY_WITH_OPTION: Final = "tests.conftest._server"  # it starts a cluster only with --cluster
 

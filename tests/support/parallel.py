@@ -75,7 +75,8 @@ class Run:
                 self._shares[0].others.append(index)
 
     def run(self) -> None:
-        self._session.config._tmp_path_factory.getbasetemp()  # all processes use this directory, and this one deletes it
+        # all processes use this directory, and this one deletes it
+        self._session.config._tmp_path_factory.getbasetemp()
         try:
             for share in self._shares:
                 self._start(share)
@@ -177,7 +178,8 @@ class TestProcess:
             self._run_tests()
             code = 0
         except (KeyboardInterrupt, EOFError, ConnectionError):
-            self._session._setupstate.teardown_exact(None)  # the run is interrupted; the fixtures stop their servers
+            # the run is interrupted; the fixtures stop their servers
+            self._session._setupstate.teardown_exact(None)
         except BaseException:  # noqa: BLE001  # the first process reports the test as failed
             traceback.print_exc()
         finally:

@@ -176,7 +176,8 @@ class _Parser:
         self.events: list[Event] = []
         self.mapped: set[str] = set()
         self.moment = 0
-        self.synchronous: set[tuple[str, str]] = set()  # (descriptor, path) opened with O_SYNC or O_DSYNC
+        # (descriptor, path) opened with O_SYNC or O_DSYNC
+        self.synchronous: set[tuple[str, str]] = set()
         self.appending: set[tuple[str, str]] = set()
         self.offsets: dict[tuple[str, str], int] = {}
         self.sizes: dict[str, int] = {}  # of the existing files
@@ -333,7 +334,8 @@ class _File:
 
     durable: bytearray = field(default_factory=bytearray)
     pending: list[Event] = field(default_factory=list)
-    synced: list[Write] = field(default_factory=list)  # synchronous writes that are newer than a pending change
+    # synchronous writes that are newer than a pending change
+    synced: list[Write] = field(default_factory=list)
     mapped: bool = False
 
 
@@ -383,7 +385,8 @@ class _Disk:
         self._next = 0
         self._live: Tree = {}
         self._durable: Tree = {}
-        self._names: list[tuple[Event, _File | None]] = []  # changes of names that are not durable yet, in order
+        # changes of names that are not durable yet, in order
+        self._names: list[tuple[Event, _File | None]] = []
         self._running_writes: set[int] = set()  # synchronous writes that have not returned
 
     def advance(self, moment: int) -> None:

@@ -58,7 +58,8 @@ atexit.register(lambda: end_processes(running_processes()))
 class Process:
     """One child process whose log goes to a file. Used through `ServerProcess` and `NatsServer`."""
 
-    templates: ClassVar[Templates | None] = None  # tests set it; benchmarks measure processes that have started by themselves
+    # tests set it; benchmarks measure processes that have started by themselves
+    templates: ClassVar[Templates | None] = None
 
     def __init__(self, command: list[str], log_path: Path, env: dict[str, str], *, log_to_output: bool = False) -> None:
         """`log_to_output`: `read_line` also returns the lines of standard error, and the log stays empty."""

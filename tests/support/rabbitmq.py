@@ -13,7 +13,8 @@ from tests.support.ports import free_ports
 from tests.support.process import Process
 
 HOST = "127.0.0.1"
-BINARY = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")  # the one in /usr/sbin starts the service of the machine
+# the one in /usr/sbin starts the service of the machine
+BINARY = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 MISSING = "RabbitMQ is not installed (Debian: rabbitmq-server)"
 START_S = 180.0
 
@@ -69,5 +70,6 @@ def _start(stack: ExitStack, directory: Path, env: dict[str, str]) -> Node:
 
 def _kill(process: Process) -> None:
     with suppress(ProcessLookupError):  # it has failed to start
-        os.killpg(process.pid, signal.SIGKILL)  # the process is a shell, and the server is its child
+        # the process is a shell, and the server is its child
+        os.killpg(process.pid, signal.SIGKILL)
     process.wait()

@@ -15,7 +15,8 @@ from tests.support.left_out import is_left_out
 
 WHOLE_CASES_MAX: Final = 20  # a function with more cases keeps each pair of parameter values
 PAIRWISE_CASES_MAX: Final = 400  # a function whose pairs need more cases keeps each single value
-LANGUAGES_MAX: Final = 2  # for one conformance test: the reference, and others that the name of the test selects
+# for one conformance test: the reference, and others that the name of the test selects
+LANGUAGES_MAX: Final = 2
 REFERENCE_LANGUAGE: Final = "python"
 # Each case of these tests takes seconds. A file or a function, and the number of cases that each of its functions keeps.
 CASES_MAX: Final = {

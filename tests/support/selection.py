@@ -15,7 +15,8 @@ _MARKED_MODULE: Final = re.compile(rb"^pytestmark = (?!.* if ).*pytest\.mark\.(s
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """None lets pytest decide."""
-    if config.getoption("markexpr") not in config.getini("addopts"):  # another selection than that of pyproject.toml
+    # another selection than that of pyproject.toml
+    if config.getoption("markexpr") not in config.getini("addopts"):
         return None
     if collection_path.match("test_*.py"):
         return bool(_MARKED_MODULE.search(collection_path.read_bytes())) or None

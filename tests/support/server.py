@@ -82,7 +82,7 @@ def parse_ready(line: str) -> Ready:
         match["version"], int(match["port"]), int(monitor) if monitor else None, match["data"], match["websocket"],
         match["node"], match["peer"], match["kafka"], int(match["mqtt_port"] or 0), int(match["mqtt_ws_port"] or 0),
         int(match["amqp_port"] or 0),
-    )  # fmt: skip
+    )
 
 
 def environment(values: dict[str, object]) -> dict[str, str]:

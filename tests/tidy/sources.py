@@ -15,8 +15,9 @@ SUPPORT = ("tests", "bench", "docs", "scripts", "sdk")
 SKIPPED = {"__pycache__", "node_modules", "target", "build", "dist", "mq9-data"}
 GENERATED = ("_pb2.py", "_pb2_grpc.py")  # generated from proto/
 TEXT_SUFFIXES = {
-    ".c", ".cfg", ".cs", ".csproj", ".go", ".html", ".java", ".js", ".json", ".lock", ".md", ".mjs", ".mod", ".props", ".proto",
-    ".py", ".rs", ".sh", ".sum", ".toml", ".tpl", ".ts", ".txt", ".xml", ".yaml", ".yml", "",
+    ".c", ".cfg", ".cs", ".csproj", ".go", ".html", ".java", ".js", ".json", ".lock", ".md", ".mjs",
+    ".mod", ".props", ".proto", ".py", ".rs", ".sh", ".sum", ".toml", ".tpl", ".ts", ".txt", ".xml",
+    ".yaml", ".yml", "",
 }  # fmt: skip
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -64,7 +65,9 @@ def _python(folder: str) -> tuple[Source, ...]:
         if path.suffix == ".py" or (first_line.startswith(b"#!") and b"python" in first_line):
             text = path.read_text()
             found.append(Source(path.relative_to(ROOT).as_posix(), text, ast.parse(text, str(path))))
-            gc.freeze()  # otherwise the garbage collector examines the trees again and again, which takes longer than parsing
+            # otherwise the garbage collector examines the trees again and again, which takes longer
+            # than parsing
+            gc.freeze()
     return tuple(found)
 
 

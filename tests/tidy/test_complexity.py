@@ -6,7 +6,9 @@ import ast
 
 from tests.tidy.sources import CODE, functions, python
 
-COMPLEXITY_MAX = 19  # lower it when no function needs it. To get below it, give a compound condition or a step its own name
+# lower it when no function needs it. To get below it, give a compound condition or a step its own
+# name
+COMPLEXITY_MAX = 19
 
 _BRANCHES = (ast.If, ast.IfExp, ast.For, ast.AsyncFor, ast.While, ast.ExceptHandler, ast.match_case)
 

@@ -69,7 +69,8 @@ ADAPTERS: Final = [f"mq9.integrations.{name}" for name in ("durable", "langgraph
 # Folders that must not use a lower one: separate programs, and parts of the cluster that know nothing of each other.
 SEPARATE: Final = {
     "meta_service": ("mq9.client", "mq9.integrations"),
-    **dict.fromkeys(ADAPTERS, ("mq9.client", "mq9.protocol")),  # they use the public names of mq9 and mq9.adapters
+    # they use the public names of mq9 and mq9.adapters
+    **dict.fromkeys(ADAPTERS, ("mq9.client", "mq9.protocol")),
     "broker_node": ("meta_service", "mq9.client", "mq9.integrations"),
     "broker_node.features": ("broker_node.protocols",),
     "broker_node.cluster.transport": ("broker_node.cluster.replication", "broker_node.cluster.membership"),
@@ -79,9 +80,10 @@ SEPARATE: Final = {
 
 # These decide; others read sockets and wait. So the same code runs for every transport and clock, and in tests.
 WITHOUT_IO: Final = (
-    "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants", "mq9.protocol",
-    "broker_node.storage", "broker_node.pubsub", "broker_node.mailbox", "broker_node.v1", "broker_node.commands",
-    "broker_node.partitions", "broker_node.dispatch.broker", "broker_node.clients.parser", "broker_node.features.schedules",
+    "mq9.errors", "mq9.limits", "mq9.clock", "mq9.settings", "mq9.nats", "mq9.access.grants",
+    "mq9.protocol", "broker_node.storage", "broker_node.pubsub", "broker_node.mailbox",
+    "broker_node.v1", "broker_node.commands", "broker_node.partitions",
+    "broker_node.dispatch.broker", "broker_node.clients.parser", "broker_node.features.schedules",
     "mq9.client.replay",
 )  # fmt: skip
 IO: Final = ("asyncio", "selectors", "socket", "ssl")
@@ -214,7 +216,8 @@ def _is_of_core(module: str) -> bool:
 
 
 def _is_built_by_core(name: str) -> bool:
-    return name.endswith(("Request", "Client")) and name != "InternalRequest"  # that one is between brokers, without a client
+    # that one is between brokers, without a client
+    return name.endswith(("Request", "Client")) and name != "InternalRequest"
 
 
 def test_extensions_use_the_port() -> None:

@@ -112,7 +112,7 @@ def _reason(line: str) -> list[str]:
 
 
 def test_no_exception_is_swallowed() -> None:
-    """`except Exception` needs a comment on the same line that explains it."""
+    """`except Exception` needs a comment that explains it, on its line or directly below."""
     bare = []
     for source in python(*CODE):
         lines = source.text.splitlines()
@@ -120,7 +120,9 @@ def test_no_exception_is_swallowed() -> None:
         for handler in handlers:
             kind = ast.unparse(handler.type) if handler.type else ""
             line = lines[handler.lineno - 1]
-            if kind in ("", "Exception", "BaseException") and len(_reason(line)) < 3:
+            below = lines[handler.lineno].strip()
+            reason = _reason(line) + (_reason(below) if below.startswith("#") else [])
+            if kind in ("", "Exception", "BaseException") and len(reason) < 3:
                 bare.append(f"{source.path}:{handler.lineno} {line.strip()}")
     assert not bare
 

@@ -124,7 +124,8 @@ def claim_for_full_socket(broker: InProcessBroker, member: InProcessClient, coun
     broker.loop.run()
     sub = subscribe_without_running(broker, member)
     run_until_claimed(broker)
-    dispatcher.deliver(dispatcher.mailboxes.active[b"box"])  # before the commit of the first claim has returned
+    # before the commit of the first claim has returned
+    dispatcher.deliver(dispatcher.mailboxes.active[b"box"])
     assert len(dispatcher.staged) == 2
     member.stall()
     broker.loop.run()

@@ -131,7 +131,8 @@ def test_sending_members_lose_nothing_when_server_stops(server: ServerProcess) -
     with ThreadPoolExecutor(MEMBERS) as executor:
         members = [member(server, "talk", b"workers")[0] for _ in range(MEMBERS)]
         for each in members:
-            frames += [frame for frame in each.flush() if frame.verb in (b"MSG", b"HMSG")]  # the server knows the member now
+            # the server knows the member now
+            frames += [frame for frame in each.flush() if frame.verb in (b"MSG", b"HMSG")]
         readers = [executor.submit(send_and_read, each, frames) for each in members]
         server.stop()
         for reader in readers:

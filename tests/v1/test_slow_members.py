@@ -17,12 +17,15 @@ from tests.support.server import ServerProcess
 from tests.v1.mail import difference, fill, make, member, numbers, read, read_all, read_to_end
 
 COUNT = 400
-SIZE_BYTES = 64 * 1024  # all messages together are several times larger than the kernel's buffers of one connection
-KERNEL_BYTES_MAX = 4 * PUSH_WINDOW_BYTES  # in the buffers of a member's connection: a window, data in transit, unread data
+# all messages together are several times larger than the kernel's buffers of one connection
+SIZE_BYTES = 64 * 1024
+# in the buffers of a member's connection: a window, data in transit, unread data
+KERNEL_BYTES_MAX = 4 * PUSH_WINDOW_BYTES
 ALL = list(range(1, COUNT + 1))
 TIMEOUT_S = 30.0
 
-RESET_AT_CLOSE = struct.pack("ii", 1, 0)  # SO_LINGER: close the connection like a killed process with unread data
+# SO_LINGER: close the connection like a killed process with unread data
+RESET_AT_CLOSE = struct.pack("ii", 1, 0)
 
 
 def unclaimed(client: RawClient, box: str) -> int:
@@ -95,7 +98,8 @@ def test_messages_of_a_stalled_member_survive_a_stop(server: ServerProcess) -> N
     make(server, "slow.stop")
     stalled, busy, received = share_with_a_stalled_member(server, "slow.stop")
     server.stop()
-    received += read_to_end(stalled) + read_to_end(busy)  # the second one may have been connected for longer
+    # the second one may have been connected for longer
+    received += read_to_end(stalled) + read_to_end(busy)
     server.close_clients()
     server.start()
     fill(server, "slow.stop", [COUNT + 1], SIZE_BYTES)

@@ -28,7 +28,8 @@ ALPHABETS: Final = {
     "u": string.ascii_letters + string.digits + "-_",
     "b": string.ascii_letters + string.digits + "+/",
 }
-_FIELD: Final = re.compile(r"<(\w):(\d+)>")  # in a shape, <9:4> stands for 4 characters of the alphabet 9
+# in a shape, <9:4> stands for 4 characters of the alphabet 9
+_FIELD: Final = re.compile(r"<(\w):(\d+)>")
 
 # The beginning, and the groups of digits on the card. Visa and Mastercard are more frequent, as they are in life.
 CARDS: Final = (
@@ -46,7 +47,7 @@ ACCOUNTS: Final = {
     "AE": "<9:19>", "AT": "<9:16>", "BE": "<9:12>", "BR": "<9:23><A:1><C:1>", "CH": "<9:17>", "DE": "<9:18>", "ES": "<9:20>",
     "FR": "<9:23>", "GB": "<A:4><9:14>", "IE": "<A:4><9:14>", "IT": "<A:1><9:22>", "MT": "<A:4><9:5><C:18>", "NL": "<A:4><9:10>",
     "NO": "<9:11>", "PL": "<9:24>", "PT": "<9:21>", "SA": "<9:20>", "SE": "<9:20>", "TR": "<9:22>", "UA": "<9:25>",
-}  # fmt: skip
+}
 UNMARKED: Final = "no fixed beginning"  # passwords and keys that look like any other random text
 KEYS: Final = {
     "AWS": ("AKIA<B:16>", "ASIA<B:16>"),
@@ -108,7 +109,7 @@ LOOK_ALIKES: Final = {
     ),
     "with @": ("react@18.2.<9:1>", "@app.route('/')", "logo@2x.png", "image@sha256:<x:64>", "hi @anna", "y=a@b", "me@localhost"),
     "public keys": ("ssh-ed25519 AAAA<b:64>", "-----BEGIN PUBLIC KEY-----\n<b:64>\n", "-----BEGIN CERTIFICATE-----\n<b:64>\n"),
-}  # fmt: skip
+}
 
 
 class Sample(NamedTuple):

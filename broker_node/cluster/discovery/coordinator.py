@@ -72,7 +72,8 @@ class DiscoveryCoordinator:
         self.queries_in_progress = 0
         self.is_closed = False
         self._numbers = count(1)
-        self._in_flight: dict[int, tuple[str, OnDiscovered]] = {}  # number of the request -> the broker that has it
+        # number of the request -> the broker that has it
+        self._in_flight: dict[int, tuple[str, OnDiscovered]] = {}
         self._retries: deque[Callable[[], None]] = deque()
 
     # --- Commands of clients ----------------------------------------------------------------------------------
@@ -116,7 +117,9 @@ class DiscoveryCoordinator:
         def on_found(replies: Replies) -> None:
             agents = [(reply.orders[0], reply.names[0]) for reply in replies if reply is not None and reply.names]
             if agents:
-                name = max(agents)[1]  # if several agents have this mailbox, the last registered one, as on a single broker
+                # if several agents have this mailbox, the last registered one, as on a single
+                # broker
+                name = max(agents)[1]
                 change = wire.Discover(kind=kind, body=payload, names=[name])
                 self.request_all([(self.leader_of(name), change)], self.deadline_s(), on_changed)
             elif all(reply is not None and not reply.error for reply in replies):

@@ -43,7 +43,8 @@ class ClusterFit:
             return
         nodes = sorted({node for slot, node in coordinator.view.leaders().items() if slot in self._missing})
         if nodes and self._request.mode != KEYWORD and not self._request.vectors:
-            nodes = [nodes[crc32(self._query.text.encode()) % len(nodes)]]  # it has a repeated description in its cache
+            # it has a repeated description in its cache
+            nodes = [nodes[crc32(self._query.text.encode()) % len(nodes)]]
         coordinator.request_all([(node, self._request) for node in nodes], self._deadline_s, self._on_replies)
 
     def _on_replies(self, replies: Replies) -> None:

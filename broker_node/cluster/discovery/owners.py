@@ -63,7 +63,8 @@ class OwnerLookups:
     def _on_replies(self, batch: list[_Lookup], replies: Replies) -> None:
         received = [reply for reply in replies if reply is not None]
         if len(batch) > 1 and any(reply.error not in ("", "UNAVAILABLE") for reply in received):
-            for lookup in batch:  # one damaged registration must not hide the owners of the other addresses
+            # one damaged registration must not hide the owners of the other addresses
+            for lookup in batch:
                 self._send([lookup])
             return
         owners = _first_owners(received)
@@ -87,7 +88,8 @@ def _first_owners(replies: list[wire.Discovered]) -> dict[int, MailboxOwner]:
     """The owner of the oldest reservation, by the position of its address in the request."""
     owners: dict[int, MailboxOwner] = {}
     for reply in replies:
-        positions, orders = reply.sizes or [0], reply.orders or [0]  # older brokers get one address, and omit these fields
+        # older brokers get one address, and omit these fields
+        positions, orders = reply.sizes or [0], reply.orders or [0]
         for position, owner_hash, account, order in zip(positions, reply.items, reply.names, orders, strict=False):
             if position not in owners or order < owners[position].order:
                 owners[position] = MailboxOwner(owner_hash, account, order)

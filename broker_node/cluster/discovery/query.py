@@ -138,7 +138,8 @@ class DiscoverQuery:
             elif _is_usable(reply, self._params):
                 self._shares[node] = unpack_share(reply)
             else:
-                self._shares[node] = ShardRanking(loading=True, slots=unpack_slots(reply.slots))  # the result is partial
+                # the result is partial
+                self._shares[node] = ShardRanking(loading=True, slots=unpack_slots(reply.slots))
         is_late = self._coordinator.is_closed or self._coordinator.clock.monotonic_s() >= self._deadline_s
         if self._missing_slots() and not is_late:
             self._coordinator.retry_later(self._rank_missing)
@@ -268,7 +269,8 @@ class PageLoader:
             slots = unpack_slots(reply.slots)
             for (name, _), item, size in zip(hits, reply.items, reply.sizes, strict=False):
                 if not item and self._coordinator.slot_of(name) not in slots:
-                    self._lost.add(name)  # the agent exists, but its slot has moved since it was ranked
+                    # the agent exists, but its slot has moved since it was ranked
+                    self._lost.add(name)
                 else:
                     loaded[name] = Item(item if reply.knows_sight else _unverified(item), size)
         self.load()

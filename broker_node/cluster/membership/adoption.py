@@ -84,7 +84,8 @@ async def _convert_own(settings: Settings, client: MetaClient, show: Show) -> bo
         if not (server_data.has_data(store) or has_users):
             return False
         disk_id = disk_identity.read_id(store, disk_identity.DISK_KEY)
-        if settings.first_broker or not disk_id:  # the first worker gets converted data, and starts alone
+        # the first worker gets converted data, and starts alone
+        if settings.first_broker or not disk_id:
             _check_first(settings)
         server_data.check_not_copied(directory)
         users = _checked(server_data.users_of(directory, settings.access_file))
@@ -128,7 +129,7 @@ def _warn_not_copied(settings: Settings, reason: str) -> None:
     log.warning(
         "the cluster does NOT have the data of the server in %s, because %s. Only a cluster whose meta nodes and brokers all "
         "start with empty data directories copies it", settings.server_dir, reason,
-    )  # fmt: skip
+    )
 
 
 async def _copy_server(settings: Settings, client: MetaClient, merge_workers: MergeWorkers, show: Show) -> None:
@@ -140,7 +141,8 @@ async def _copy_server(settings: Settings, client: MetaClient, merge_workers: Me
     if reason := first_broker.obstacle(view, settings.node_id, growth.disk_id):
         if not any(slot.replicas for slot in view.slots):
             raise first_broker.refusal(source, reason)
-        _warn_not_copied(settings, reason)  # this broker has lost its disk, and its cluster needs it
+        # this broker has lost its disk, and its cluster needs it
+        _warn_not_copied(settings, reason)
         return
     await show(_REASON)
     folder = directory / server_data.MERGING_FOLDER
@@ -152,7 +154,8 @@ async def _copy_server(settings: Settings, client: MetaClient, merge_workers: Me
             if not server_data.is_outside_cluster(source):
                 reason = f"{source} (--server-dir) is damaged, or has the data of a member of a cluster: run `mq9 verify` for it"
                 raise error("INVALID_REQUEST", reason=reason)
-            LmdbStore(source).close()  # after a crash, this writes the last commits to the data file
+            # after a crash, this writes the last commits to the data file
+            LmdbStore(source).close()
         with locked_for_reading(source):
             log.info("copying the data of the server in %s", source)
             await _in_thread(merge_workers if has_workers else server_data.copy_store, source, folder)

@@ -55,7 +55,8 @@ START_ATTEMPT_S: Final = 3.0  # a start that has no reply or no lease by then sa
 REGISTER_PAUSE_S: Final = 0.5  # between two registrations
 LEAVE_S: Final = 2.0  # timeout of the last request; without it, the session expires by itself
 LAST_OFFSETS_S: Final = 0.1  # the slots of a broker that stops wait no longer for its last report
-ANSWER_SHARE: Final = 0.4  # of the lease: after this time without a reply, the broker tries the next meta node
+# of the lease: after this time without a reply, the broker tries the next meta node
+ANSWER_SHARE: Final = 0.4
 
 
 class SessionEvents(Protocol):
@@ -111,13 +112,16 @@ class BrokerSession:
         self.on_floors_changed = self._offset_reporter.on_floors_changed
         self._lag_reporter = lag_reporter
         self._has_archive_problem = storage.has_archive_problem
-        self.other_clusters: Callable[[], list[PeerStatus]] = list  # for heartbeats; federation replaces it
+        # for heartbeats; federation replaces it
+        self.other_clusters: Callable[[], list[PeerStatus]] = list
         self._events = events
         self._settings = settings
         self._clock = clock
         self.time = ClusterTime(clock)
-        self._disk_id = b"" if self.without_storage else disk_id  # without one, a restart need not wait for the old session
-        self.has_lost_data = store is not None and store.may_lack_commits  # the next registration says so
+        # without one, a restart need not wait for the old session
+        self._disk_id = b"" if self.without_storage else disk_id
+        # the next registration says so
+        self.has_lost_data = store is not None and store.may_lack_commits
         self.view_check = ViewCheck(self.node, store)
         self._heartbeat_s = 0.0
         self._registered_s = float("-inf")
@@ -127,11 +131,14 @@ class BrokerSession:
         self.has_meta_lease = self._lease.is_from_meta
         self.is_renewal_late = self._lease.is_late
         self._lost_brokers: list[str] = []
-        self.cut_from: set[str] = set()  # running brokers that have lost this one, as it has lost them
+        # running brokers that have lost this one, as it has lost them
+        self.cut_from: set[str] = set()
         self._must_reregister = False
         self._is_registering = False
-        self._wake_heartbeat = asyncio.Event()  # the session has ended, or the heartbeat has urgent news
-        self._times: deque[tuple[float, float, int, int]] = deque()  # in replies to heartbeats; see `ClusterTime.observe`
+        # the session has ended, or the heartbeat has urgent news
+        self._wake_heartbeat = asyncio.Event()
+        # in replies to heartbeats; see `ClusterTime.observe`
+        self._times: deque[tuple[float, float, int, int]] = deque()
         self._is_elsewhere = False  # the meta service belongs to another cluster
         self._lease_timer: asyncio.TimerHandle | None = None
         self._first_lease = asyncio.Event()
@@ -195,7 +202,8 @@ class BrokerSession:
         await self._offset_reporter.finish(LAST_OFFSETS_S)
         await self._stop()
         self._end_lease()
-        if not self.incarnation or self._is_elsewhere:  # another cluster can have a broker with the same name
+        # another cluster can have a broker with the same name
+        if not self.incarnation or self._is_elsewhere:
             return
         try:
             async with asyncio.timeout(LEAVE_S):
@@ -246,7 +254,7 @@ class BrokerSession:
             log.error(
                 "no replica has the newest acknowledged changes of %d slots, %d among them: all disks have an older state",
                 len(reply.behind), reply.behind[0],
-            )  # fmt: skip
+            )
         on_done(True)
 
     def configure(self, change: meta.Configure, done: Done) -> None:
@@ -322,7 +330,7 @@ class BrokerSession:
                 zone=self._settings.zone, weight=self._settings.weight, feature_level=FEATURE_LEVEL,
                 has_lost_data=self.has_lost_data, without_storage=self.without_storage, tls_name=self._settings.cluster_tls_name,
             )
-        )  # fmt: skip
+        )
         self.incarnation, self.has_lost_data = reply.incarnation, False
         self._heartbeat_s, self._registered_s = reply.heartbeat_ms / 1000, self._clock.monotonic_s()
         self._lease.begin(reply.incarnation, reply.lease_ms / 1000, short_lease_s(reply.lease_ms / 1000, self._heartbeat_s))
@@ -352,7 +360,7 @@ class BrokerSession:
             archive_fails=self._has_archive_problem(), disk_full=self._lag_reporter.is_disk_full, lost_brokers=self._lost_brokers,
             feature_level=FEATURE_LEVEL,
             other_clusters=[meta.OtherCluster(**msgspec.structs.asdict(each)) for each in self.other_clusters()],
-        )  # fmt: skip
+        )
 
     def _add_times(self, request: meta.HeartbeatRequest) -> None:
         """A heartbeat is about to be sent. Runs on the heartbeat thread."""
@@ -420,7 +428,8 @@ class BrokerSession:
     def on_promised(self, asked_s: float, length_s: float) -> None:
         """See `Lease.on_promised`."""
         self._lease.on_promised(asked_s, length_s)
-        self._loop.call_soon(self._update_lease)  # not at once: the shards may not know the newest view yet
+        # not at once: the shards may not know the newest view yet
+        self._loop.call_soon(self._update_lease)
 
     def _end_lease(self) -> None:
         self._lease.end()
@@ -455,7 +464,8 @@ class BrokerSession:
             try:
                 await self._follow_changes()
                 await self._compare_views()
-            except Mq9Error as failure:  # a wrong token or too many streams: an operator can correct both
+            except Mq9Error as failure:
+                # a wrong token or too many streams: an operator can correct both
                 if self._is_elsewhere:
                     raise
                 log.warning("cannot watch the meta service: %s", failure)
@@ -495,7 +505,8 @@ class BrokerSession:
             return
         news = self._store_view(delta)
         if self._has_ended():
-            self._end_lease()  # the reply to the next heartbeat says so too, and the broker registers again
+            # the reply to the next heartbeat says so too, and the broker registers again
+            self._end_lease()
         if delta.full or delta.HasField("config") or delta.brokers or delta.slots:
             self._notify(self._events.on_view_changed, news)
         self._lease.on_applied(self.rev)

@@ -12,7 +12,9 @@ from typing import Final
 from mq9.limits import HAND_OVER_WAIT_S_MAX
 from mq9.v1 import meta_pb2 as meta
 
-FORGET_S: Final = 90.0  # without another attempt, the job is not wanted any more. The meta service repeats it within a minute
+# without another attempt, the job is not wanted any more. The meta service repeats it within a
+# minute
+FORGET_S: Final = 90.0
 
 
 @dataclass(slots=True)

@@ -32,7 +32,8 @@ from mq9.v1 import meta_pb2 as meta
 
 log = logging.getLogger("mq9.cluster")
 
-CONVERTING: Final = "converting"  # as the addresses of a broker: it has claimed the slots, but does not run yet
+# as the addresses of a broker: it has claimed the slots, but does not run yet
+CONVERTING: Final = "converting"
 POLL_S: Final = 0.2
 GROWTH_POLL_S: Final = 1.0
 VIEW_S: Final = 3.0  # a start that has no reply by then says why it waits
@@ -138,8 +139,9 @@ async def claim_slots(client: MetaClient, node: str, directory: Path, growth: Gr
                     node=node, disk_id=growth.disk_id, peer_address=CONVERTING, client_address=CONVERTING,
                     feature_level=FEATURE_LEVEL,
                 )
-            )  # fmt: skip
-        if view.config.replication_factor != 1:  # also if meta nodes with --raise-replication have changed it back
+            )
+        # also if meta nodes with --raise-replication have changed it back
+        if view.config.replication_factor != 1:
             await _configure(client, replication_factor=1, min_in_sync=1)
         await anyio.sleep(POLL_S)
         view = await _checked_view(client, node, directory, growth)
@@ -177,7 +179,8 @@ async def finish_growth(client: MetaClient, directory: Path, growth: Growth) -> 
     while True:
         try:
             view = await current_view(client)
-            needed = min(growth.min_in_sync, view.config.replication_factor)  # an operator may have changed it
+            # an operator may have changed it
+            needed = min(growth.min_in_sync, view.config.replication_factor)
             if view.config.cluster_id != growth.cluster_id or view.config.min_in_sync >= needed:
                 break
             if all(len(slot.replicas) >= needed and len(slot.isr) >= needed for slot in view.slots):

@@ -26,13 +26,16 @@ from mq9.v1 import meta_pb2 as meta
 log = logging.getLogger("mq9.cluster")
 
 ASK_S: Final = 1.0  # between two questions while there is nothing to do
-NEXT_S: Final = 0.1  # before the next question after some hand-overs: the plan is made a few times a second
+# before the next question after some hand-overs: the plan is made a few times a second
+NEXT_S: Final = 0.1
 RETRY_S: Final = 5.0  # after an error: an older meta service does not know the question
 TOGETHER: Final = 4  # slots that are closed at the same time
-STEP_ROWS: Final = 1000  # of leases, that are stored ahead in one commit. Fewer ones are stored when the shard closes
+# of leases, that are stored ahead in one commit. Fewer ones are stored when the shard closes
+STEP_ROWS: Final = 1000
 QUIET_S: Final = 1.0  # how long the broker waits for a moment in which clients lose nothing
 QUIET_RETRY_S: Final = 0.02
-POLL_S: Final = 0.002  # while a shard is closed: replicas and the meta service reply within milliseconds
+# while a shard is closed: replicas and the meta service reply within milliseconds
+POLL_S: Final = 0.002
 TRANSFER_S: Final = 2.0  # time for the meta service and its reply
 KEEP_S: Final = 10.0  # before the next attempt with a slot that clients need here
 
@@ -48,7 +51,8 @@ class HandOvers:
         self._now_s = clock.monotonic_s
         self._kept_until_s: dict[int, float] = {}  # slots that clients need here
         self._delays = Delays(self._now_s)
-        self.stalled = ""  # the jobs of the cluster that need an operator, by the last reply of the meta service
+        # the jobs of the cluster that need an operator, by the last reply of the meta service
+        self.stalled = ""
         self._runner: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -69,7 +73,8 @@ class HandOvers:
                 for first in range(0, len(planned), TOGETHER):
                     start_s = self._now_s()
                     await asyncio.gather(*map(self._hand_over, planned[first : first + TOGETHER]))
-                    await asyncio.sleep(self._now_s() - start_s)  # a busy broker gets half of the time for its clients
+                    # a busy broker gets half of the time for its clients
+                    await asyncio.sleep(self._now_s() - start_s)
                 for reshape in plan.reshapes:
                     await self._reshape(reshape)
                 pause_s = NEXT_S if planned or plan.reshapes else ASK_S
@@ -206,7 +211,8 @@ class HandOvers:
             async with asyncio.timeout(timeout_s):
                 while True:
                     await _commit(leader)
-                    if leader.is_ended or not leader.commit.staged_bytes:  # a reply can cause further changes
+                    # a reply can cause further changes
+                    if leader.is_ended or not leader.commit.staged_bytes:
                         break
                 while not (leader.is_ended or _is_in_sync(leader, to)):  # noqa: ASYNC110  # after a very large entry
                     await asyncio.sleep(POLL_S)

@@ -46,7 +46,8 @@ class HeartbeatThread:
         self._on_reply = on_reply
         self._request: meta.HeartbeatRequest | None = None
         self._interval_s = self._timeout_s = 0.0
-        self._updated_s = self._worked_s = self._now_s()  # when the event loop ran last, and when it used the processor last
+        # when the event loop ran last, and when it used the processor last
+        self._updated_s = self._worked_s = self._now_s()
         self._loop_thread = threading.get_ident()
         self._used_s = 0.0  # processor time of the event loop
         self._seq = 0

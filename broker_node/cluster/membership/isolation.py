@@ -33,8 +33,10 @@ log = logging.getLogger("mq9.cluster")
 # service is three leases old. By then the session has ended (1.6 leases by default), and the slots have other
 # leaders. An election in the meta service takes less time.
 PATIENCE_LEASES: Final = 2.0
-ALONE_PATIENCE_LEASES: Final = 0.7  # without a lease and without any link, no election explains the silence
-STEP_S_MAX: Final = 0.5  # a busy event loop, for example at the start, has not seen what happened meanwhile
+# without a lease and without any link, no election explains the silence
+ALONE_PATIENCE_LEASES: Final = 0.7
+# a busy event loop, for example at the start, has not seen what happened meanwhile
+STEP_S_MAX: Final = 0.5
 
 
 class IsolationDetector:
@@ -63,7 +65,8 @@ class IsolationDetector:
         elif has_lease and 2 * len(self._session.cut_from) > self._itself + others:
             self._set_isolated(True)
         elif not has_lease and not self._may_others_serve():
-            self._true_s = 0.0  # an isolated broker stays isolated: clients that have moved do not return for this
+            # an isolated broker stays isolated: clients that have moved do not return for this
+            self._true_s = 0.0
         else:
             self._true_s += passed_s
             is_alone = not (connected or self._session.lease_lasts())

@@ -28,9 +28,11 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 SHORT_SHARE: Final = 0.44  # of the whole lease
-REPLY_S: Final = 0.6  # a short renewal leaves at least this time for the reply to the next heartbeat
+# a short renewal leaves at least this time for the reply to the next heartbeat
+REPLY_S: Final = 0.6
 LATE_S: Final = 0.3  # before the end of a short renewal, the next one is late
-STEADY_S: Final = 10.0  # after a reply that has missed that end, the broker asks for whole leases for this time
+# after a reply that has missed that end, the broker asks for whole leases for this time
+STEADY_S: Final = 10.0
 
 
 def short_lease_s(lease_s: float, heartbeat_s: float) -> float:

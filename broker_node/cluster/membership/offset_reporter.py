@@ -31,11 +31,13 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.cluster")
 
 REPORT_INTERVAL_S: Final = 2.0
-_WAITING_MAX: Final = 8 * META_FLOORS_PER_COMMAND_MAX  # further changes are dropped: the next change of the group replaces them
+# further changes are dropped: the next change of the group replaces them
+_WAITING_MAX: Final = 8 * META_FLOORS_PER_COMMAND_MAX
 _PER_REQUEST: Final = 500  # groups; decoding them holds the event loop for about two milliseconds
 _decode: Final = msgspec.msgpack.Decoder(GroupRow).decode
 
-_Change = tuple[bytes, bytes | None]  # a GROUP row, or the key of a removed mailbox or group and None
+# a GROUP row, or the key of a removed mailbox or group and None
+_Change = tuple[bytes, bytes | None]
 
 
 class OffsetReporter:

@@ -39,12 +39,14 @@ class PeerStatuses:
         self._room = ENOUGH_ROOM
         self._standstill = 0.0
         self._had_lease = False  # in the last status for all
-        self.addresses: dict[str, Any] = {}  # by field of `Standing`; this and the next one are set before the first link opens
+        # by field of `Standing`; this and the next one are set before the first link opens
+        self.addresses: dict[str, Any] = {}
         self.websocket_address = ""
         self.moment = b""  # of the backup, if this is the first start after a restore
         self._of_other_moments: set[str] = set()
         self.received: dict[Link, Standing] = {}
-        self.settled: set[Link] = set()  # to brokers that serve nothing any more, and close their links soon
+        # to brokers that serve nothing any more, and close their links soon
+        self.settled: set[Link] = set()
 
     def on_link_up(self, link: Link) -> None:
         """A link opened, whichever broker has opened it."""
@@ -67,7 +69,7 @@ class PeerStatuses:
                 log.error(
                     "%s and this broker were restored from backups of different moments: messages between slots can be lost "
                     "or doubled. Restore all directories from one `mq9 cluster backup`", link.node,
-                )  # fmt: skip
+                )
 
     def broadcast(self) -> None:
         """The lease or the stage of this broker has changed."""
@@ -80,7 +82,7 @@ class PeerStatuses:
             lease=self._lease_holds(), stage=self._stage, backlog=self._backlog, is_stopping=self._is_stopping,
             websocket_address=self.websocket_address, moment=self.moment, room=self._room, standstill=self._standstill,
             **self.addresses,
-        )  # fmt: skip
+        )
         link.send("standings", status)
 
     def set_room(self, room: Room) -> None:

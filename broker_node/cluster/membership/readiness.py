@@ -44,10 +44,12 @@ class Readiness:
         self._view = view
         self._now_s = clock.monotonic_s
         self._incarnation = 0
-        self._left_s: dict[int, float] = {}  # slots that were in sync in this session -> when that ended; infinite if it lasts
+        # slots that were in sync in this session -> when that ended; infinite if it lasts
+        self._left_s: dict[int, float] = {}
         self._is_new = False  # the broker had no replica at its start
         self._has_reached_leaders = False
-        self._has_share = False  # since its start, the broker once had all slots that the plan gives it
+        # since its start, the broker once had all slots that the plan gives it
+        self._has_share = False
         self._plan = ShardPlan()  # for the present view; empty until it is needed
 
     def on_slots_changed(self, slots: Iterable[meta.Slot]) -> None:
@@ -129,7 +131,8 @@ class Readiness:
         """The replicas that have not been in sync in this session, or not for a long time."""
         slots = self._view.slots.values()
         lagging = [slot for slot in slots if self._view.node in slot.replicas and not self._is_in_sync(slot)]
-        if any(self._is_running(slot.primary) for slot in slots):  # the clients of these slots need a ready broker
+        # the clients of these slots need a ready broker
+        if any(self._is_running(slot.primary) for slot in slots):
             lagging = [slot for slot in lagging if not self._waits_for_operator(slot)]
         never = sum(slot.slot not in self._left_s for slot in lagging)
         long_ago_s = self._now_s() - OUT_OF_SYNC_READY_S

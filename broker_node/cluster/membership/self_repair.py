@@ -34,7 +34,8 @@ from mq9.v1 import meta_pb2 as meta
 log = logging.getLogger("mq9.cluster")
 
 _POLL_S: Final = 0.2
-_SESSION_END_S: Final = 15.0  # the old session of this broker ends earlier, unless another process has its name
+# the old session of this broker ends earlier, unless another process has its name
+_SESSION_END_S: Final = 15.0
 
 
 async def start_member(settings: Settings, build: Callable[[Store], Broker], wait: StartWait) -> Broker:
@@ -62,7 +63,8 @@ def _build(settings: Settings, build: Callable[[Store], Broker]) -> Broker:
     store = open_disk_store(settings)
     try:
         _check_pages(store.directory)
-        read_id(store, CLUSTER_KEY)  # the broker reads it only after it has registered, which is too late for a repair
+        # the broker reads it only after it has registered, which is too late for a repair
+        read_id(store, CLUSTER_KEY)
         return build(store)
     except Mq9Error:
         store.close()
@@ -96,7 +98,8 @@ def repair(directory: Path, slots: list[meta.Slot], node: str, damage: Mq9Error,
     """Accept the loss of the broker `node`, which has replicas of `slots`. Raises `damage` if one of them has no other."""
     if any(set(slot.replicas) <= {node} for slot in slots):
         raise damage
-    is_spare = all(set(slot.isr) - {node} and not slot.lost_disk for slot in slots)  # others have all that this broker had
+    # others have all that this broker had
+    is_spare = all(set(slot.isr) - {node} and not slot.lost_disk for slot in slots)
     folders = damaged_folders(directory)
     while is_spare and len(folders) >= DAMAGED_FOLDERS_MAX:
         shutil.rmtree(folders.pop(0), ignore_errors=True)
@@ -109,7 +112,7 @@ def repair(directory: Path, slots: list[meta.Slot], node: str, damage: Mq9Error,
     log.error(
         "damaged data: %s. The broker continues with %s, and gets the rest from other replicas. The damaged files are in %s",
         _reason(damage), state, folder or set_aside(directory),
-    )  # fmt: skip
+    )
 
 
 def _keep_data(directory: Path, tolerated: tuple[str, ...]) -> Path | None:

@@ -38,8 +38,10 @@ GROWTH_FILE: Final = "growth.json"
 COPIED_FILE: Final = "copied"
 PROCESSES_FILE: Final = "cluster.json"  # of `mq9 server --workers` and `mq9 cluster up`
 MERGING_FOLDER: Final = "merging"  # has a store that is not complete, or not in its place yet
-CONVERTING_FILE: Final = "converting"  # `mq9 cluster up` has begun, and has not moved the store to its first broker yet
-OF_PROCESSES: Final = (PROCESSES_FILE, MERGING_FOLDER, CONVERTING_FILE, CARRIED_FILE)  # a single server has none of them
+# `mq9 cluster up` has begun, and has not moved the store to its first broker yet
+CONVERTING_FILE: Final = "converting"
+# a single server has none of them
+OF_PROCESSES: Final = (PROCESSES_FILE, MERGING_FOLDER, CONVERTING_FILE, CARRIED_FILE)
 
 # Makes one store of the workers in the first directory, in the second one. If both are the same, it replaces the workers.
 MergeWorkers = Callable[[Path, Path], None]
@@ -110,10 +112,12 @@ def move_store(source: Path, target: Path) -> None:
     split_receipts(source, target)
     if (source / GROWTH_FILE).exists():
         (source / GROWTH_FILE).replace(target / GROWTH_FILE)
-    for name in (LOCK_FILE, ACKNOWLEDGED_FILE, LMDB_LOCK_FILE, JOURNAL_FILE):  # they describe another data file
+    # they describe another data file
+    for name in (LOCK_FILE, ACKNOWLEDGED_FILE, LMDB_LOCK_FILE, JOURNAL_FILE):
         (target / name).unlink(missing_ok=True)
     sync_directory(target)
-    (source / DATA_FILE).replace(target / DATA_FILE)  # the store has closed it, so it is complete without its journal
+    # the store has closed it, so it is complete without its journal
+    (source / DATA_FILE).replace(target / DATA_FILE)
     sync_directory(target)
     (source / JOURNAL_FILE).unlink(missing_ok=True)
     sync_directory(source)

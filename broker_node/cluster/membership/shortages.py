@@ -15,7 +15,8 @@ class Shortages:
     def __init__(self, view: View, clock: Clock) -> None:
         self._view = view
         self._now_s = clock.monotonic_s
-        self._slots: dict[int, tuple[str, float]] = {}  # slot -> the cause, and since when it has one
+        # slot -> the cause, and since when it has one
+        self._slots: dict[int, tuple[str, float]] = {}
 
     def on_view_changed(self, delta: meta.Delta) -> None:
         """The view has the new state."""

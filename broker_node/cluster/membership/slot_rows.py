@@ -56,7 +56,8 @@ def rows_of(read: Read, shard: range, slots: Collection[int]) -> Iterator[tuple[
 def _by_slot(shared: Row, slots: Collection[int]) -> dict[int, list[_Entry]]:
     found = defaultdict(list)
     for entry in _entries(shared):
-        mailbox = entry[3]  # 0: the row is full, so the mailboxes of any slot can have rows of their own
+        # 0: the row is full, so the mailboxes of any slot can have rows of their own
+        mailbox = entry[3]
         for slot in (mailbox >> SEQUENCE_BITS,) if mailbox else slots:
             if slot in slots:
                 found[slot].append(entry)

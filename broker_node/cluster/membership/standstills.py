@@ -22,7 +22,8 @@ class Standstills:
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
-        self._recent: list[tuple[float, float]] = []  # the end and the length of each; replaced, and never changed
+        # the end and the length of each; replaced, and never changed
+        self._recent: list[tuple[float, float]] = []
         self._closed = threading.Event()
 
     def start(self) -> None:
@@ -37,7 +38,8 @@ class Standstills:
         before_s, used_s = self._now_s(), time.process_time()
         while not self._closed.wait(SLEEP_S):
             now_s, now_used_s = self._now_s(), time.process_time()
-            self.add(now_s - before_s - max(SLEEP_S, now_used_s - used_s))  # a thread that works can keep the interpreter lock
+            # a thread that works can keep the interpreter lock
+            self.add(now_s - before_s - max(SLEEP_S, now_used_s - used_s))
             before_s, used_s = now_s, now_used_s
 
     def add(self, length_s: float) -> None:

@@ -35,10 +35,12 @@ Key = tuple[bytes, bytes]  # subject, and queue group or nothing
 class Peer:
     """Another broker."""
 
-    link: PeerLink | None = None  # the open link to it: carries the interest and the messages from here
+    # the open link to it: carries the interest and the messages from here
+    link: PeerLink | None = None
     source: PeerLink | None = None  # the link that it opened, and that `remote_interest` arrived on
     remote_interest: dict[Key, RemoteSub] = field(default_factory=dict)
-    pending_updates: dict[Key, int] = field(default_factory=dict)  # changed here since; the count that the peer knows
+    # changed here since; the count that the peer knows
+    pending_updates: dict[Key, int] = field(default_factory=dict)
 
     def receive(self, sub: Subscription, subject: bytes, reply: bytes, header: bytes, payload: bytes) -> None:
         """Never called: `Interest.forward` sends each message once for all subscriptions of a peer."""
@@ -123,12 +125,14 @@ class Interest:
             self._local[key] = now
         else:
             del self._local[key]
-        if before and now and not queue:  # only for queue groups does the number of subscriptions matter
+        # only for queue groups does the number of subscriptions matter
+        if before and now and not queue:
             return
         for peer in self._peers.values():
             if peer.link is None:
                 continue
-            if peer.pending_updates.setdefault(key, before) == now:  # the change was undone before it was sent
+            # the change was undone before it was sent
+            if peer.pending_updates.setdefault(key, before) == now:
                 del peer.pending_updates[key]
             elif not self._is_update_scheduled:
                 self._is_update_scheduled = True

@@ -23,7 +23,8 @@ from mq9.limits import PUSH_AHEAD_BYTES
 from mq9.protocol.message import Fetched
 from mq9.v1 import peer_pb2 as peer
 
-_OVERHEAD_BYTES: Final = 64  # of a pushed message without its subject, header and payload, approximately
+# of a pushed message without its subject, header and payload, approximately
+_OVERHEAD_BYTES: Final = 64
 
 
 class RemoteSubscriber(RemoteClient):
@@ -39,7 +40,8 @@ class RemoteSubscriber(RemoteClient):
         self.queued = 0
         self.flushed = 0
         self.is_client_ready = True
-        self.is_link_congested = False  # the partition waits for the link; `tick` ends this, because no event does
+        # the partition waits for the link; `tick` ends this, because no event does
+        self.is_link_congested = False
         self._current = (0, 0, 0)  # mailbox, tier and id of the message that `receive` gets next
 
     def on_message(self, mailbox: Mailbox, item: Fetched) -> None:

@@ -60,10 +60,13 @@ class RoutedSubscription:
     link: PeerLink | None = None
     number: int = 0  # identifies the subscription on `link`
     mailbox: int = 0  # id of the mailbox that `after` is valid for; 0: unknown
-    after: list[int] = field(default_factory=lambda: [0] * TIERS)  # by tier, the last message that the client received
-    pending: deque[tuple[int, int]] = field(default_factory=deque)  # not flushed: (offset in the client's stream, on `link`)
+    # by tier, the last message that the client received
+    after: list[int] = field(default_factory=lambda: [0] * TIERS)
+    # not flushed: (offset in the client's stream, on `link`)
+    pending: deque[tuple[int, int]] = field(default_factory=deque)
     received_offset: int = 0  # of the last message that arrived on `link`
-    flushed_offset: int = 0  # of the last one that the client's socket has accepted; <= received_offset
+    # of the last one that the client's socket has accepted; <= received_offset
+    flushed_offset: int = 0
     was_ready: bool = True  # whether the client accepted more messages, as last reported
     is_unsubscribed: bool = False  # it exists only until `pending` is empty
 
@@ -82,7 +85,8 @@ class RoutedSubscriptions:
         self._by_slot: defaultdict[int, dict[RoutedSubscription, None]] = defaultdict(dict)
         self._by_client: dict[int, dict[RoutedSubscription, None]] = {}
         self._unattached: dict[RoutedSubscription, None] = {}  # served by nothing
-        self._to_report: dict[RoutedSubscription, None] = {}  # they have received messages in this turn of the event loop
+        # they have received messages in this turn of the event loop
+        self._to_report: dict[RoutedSubscription, None] = {}
         self._timer: Cancellable | None = None
         self._is_closed = False
 
@@ -242,7 +246,8 @@ class RoutedSubscriptions:
         routed.after[pushed.tier] = pushed.msg_id
         routed.received_offset = pushed.offset
         if routed.is_unsubscribed:
-            return  # the client does not get the message; the other broker learns that it was not flushed
+            # the client does not get the message; the other broker learns that it was not flushed
+            return
         # First as a message that is never flushed: `receive` can close the connection, which reports
         # `flushed_offset`.
         routed.pending.append((_NEVER, pushed.offset))
@@ -250,7 +255,8 @@ class RoutedSubscriptions:
         if routed.pending:
             routed.pending[-1] = (routed.client.queued_offset(), pushed.offset)
         if not self._to_report:
-            self._hooks.call_soon(self._report_all)  # runs after the flush that `receive` has scheduled
+            # runs after the flush that `receive` has scheduled
+            self._hooks.call_soon(self._report_all)
         self._to_report[routed] = None
 
     def _report_all(self) -> None:

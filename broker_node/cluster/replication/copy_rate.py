@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-SAVED_S_MAX: Final = 0.2  # unused time that later parts may use: waiting parts are sent only at ticks
+# unused time that later parts may use: waiting parts are sent only at ticks
+SAVED_S_MAX: Final = 0.2
 
 
 class CopyRate:

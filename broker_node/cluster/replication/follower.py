@@ -58,10 +58,13 @@ class Follower:
         self.host = host
         self.log = shard_log
         self.slot = shard_log.slot
-        self.epoch = max(epoch, shard_log.epoch)  # the newest that this broker knows; never decreases
-        self.ver = 0  # the newest version of the shard in which a leader sent something to this broker
+        # the newest that this broker knows; never decreases
+        self.epoch = max(epoch, shard_log.epoch)
+        # the newest version of the shard in which a leader sent something to this broker
+        self.ver = 0
         self.is_wiping = False  # the data of the shard is being deleted
-        self._replied_probe = 0  # the last probe that has a reply, until another message makes the reply obsolete; 0: none
+        # the last probe that has a reply, until another message makes the reply obsolete; 0: none
+        self._replied_probe = 0
         self._common = 0  # the offset in this reply
         self._is_ended = False
         self._snapshot = 0  # the snapshot that is being received; 0: none

@@ -16,7 +16,8 @@ from mq9.v1 import peer_pb2 as peer
 if TYPE_CHECKING:
     from broker_node.cluster.replication.leader import Leader
 
-Changes = tuple[Mapping[bytes, bytes | None], Mapping[bytes, bytes | None]]  # of the tables GROUP and TRASH
+# of the tables GROUP and TRASH
+Changes = tuple[Mapping[bytes, bytes | None], Mapping[bytes, bytes | None]]
 
 
 class Session(Protocol):
@@ -67,7 +68,8 @@ class Host(Protocol):
     slow_brokers: SlowBrokers  # the leaders add what they measure
     rooms: dict[str, peer.Room]  # the brokers that are short of room, maybe this one too
     copied_bytes: int  # of the rows in all parts of snapshots; their senders count them
-    uncommitted_bytes: int  # of all changes that leaders here have not committed; the leaders count them
+    # of all changes that leaders here have not committed; the leaders count them
+    uncommitted_bytes: int
 
     def send(self, node: str, kind: str, message: Message) -> bool:
         """Send a message to a replica. False: there is no link, or the replica is far behind on it, and nothing is sent."""

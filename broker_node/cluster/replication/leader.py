@@ -73,7 +73,8 @@ UNREACHABLE_LAG_S_MAX: Final = 0.3  # a member without a link delays commits no 
 FULL_RETRY_S: Final = 3.0  # between two probes of a replica without room
 ISR_RETRY_S: Final = 0.5  # between two requests to change the in-sync set
 
-_GROUP, _TRASH = Table.GROUP, Table.TRASH  # each entry needs them, and reading a member of an enum is slow
+# each entry needs them, and reading a member of an enum is slow
+_GROUP, _TRASH = Table.GROUP, Table.TRASH
 _REPLICATE: Final = State.REPLICATE
 
 
@@ -101,7 +102,8 @@ class Leader:
         self.commit = ShardCommit(self)  # changes that are not in an entry yet
         self.epoch_start_offset = shard_log.last + 1  # the first entry of the epoch
         self.local_durable_offset = 0  # stored on this broker up to here
-        self.replicated_offset = 0  # stored by the whole in-sync set up to here, even if the set is too small to commit
+        # stored by the whole in-sync set up to here, even if the set is too small to commit
+        self.replicated_offset = 0
         self.committed = 0  # clients have their replies up to here
         self.pending: deque[Entry] = deque()  # all entries after `committed`
         self.pending_bytes = 0
@@ -110,15 +112,18 @@ class Leader:
         self.isr_change_sent_s = 0.0
         self.is_ended = False
         self.is_closed = False  # for a hand-over, a split or a merge: the shard is not served
-        self.promised_until_s = -math.inf  # a former leader may rely so long on a promise of this broker (promises.py)
-        self.damage: StorageError | None = None  # the first record of the shard that could not be read
+        # a former leader may rely so long on a promise of this broker (promises.py)
+        self.promised_until_s = -math.inf
+        # the first record of the shard that could not be read
+        self.damage: StorageError | None = None
         self.numbers = count(1)  # of probes and snapshots
         self.snapshots = SnapshotSender(self)
         self._timed: tuple[int, float] | None = None  # as in `Replica`, for the disk of this broker
         self._members: list[Replica] = []  # those that must store an entry before it is committed
         self._isr_size = self._ver = 0
         self._has_eligible = False
-        self._released_ver = 0  # the version of the shard in which this leader has asked to remove the eligible replicas
+        # the version of the shard in which this leader has asked to remove the eligible replicas
+        self._released_ver = 0
         self._short_since_s = math.inf  # since when fewer replicas run than a commit needs
         self._update_replicas()
 
@@ -192,7 +197,8 @@ class Leader:
 
     def _send_entry(self, replica: Replica, message: peer.Append) -> None:
         if not self.host.send(replica.node, "appends", message):
-            replica.enter(State.UNREACHABLE, self.host.now_s())  # `tick` sends a probe when the link has room again
+            # `tick` sends a probe when the link has room again
+            replica.enter(State.UNREACHABLE, self.host.now_s())
         elif replica.match_offset >= message.previous:
             replica.behind_since_s = self.host.now_s()
 
@@ -269,7 +275,8 @@ class Leader:
             replica.enter(State.UNREACHABLE, self.host.now_s())
             return
         if incarnation != replica.incarnation:
-            replica.incarnation, replica.match_offset = incarnation, 0  # the new process may have lost data
+            # the new process may have lost data
+            replica.incarnation, replica.match_offset = incarnation, 0
             replica.is_complete, replica.common_offset = False, 0
             replica.interrupted = replica.snapshot = None
         replica.probe = next(self.numbers)
@@ -318,7 +325,8 @@ class Leader:
         replica.match_offset, replica.rejections = offset, 0
         replica.behind_since_s = now_s
         if replica.timed is not None and offset >= replica.timed[0]:
-            if replica.is_in_sync or replica.node in self.host.slow_brokers.names:  # others still catch up
+            # others still catch up
+            if replica.is_in_sync or replica.node in self.host.slow_brokers.names:
                 self.host.slow_brokers.add(replica.node, now_s - replica.timed[1])
             replica.timed = None
         self._advance()
@@ -367,7 +375,8 @@ class Leader:
             self.snapshots.begin(replica)
             return
         copy = replica.snapshot
-        needs_one_step = replica.node in self.holders() or not self._can_keep_rows(replica)  # a holder must stay complete
+        # a holder must stay complete
+        needs_one_step = replica.node in self.holders() or not self._can_keep_rows(replica)
         changes = self.log.changes(
             common, also, copy.changes_bytes if copy else REPAIR_BYTES_MAX if needs_one_step else COPY_BYTES
         )
@@ -555,7 +564,8 @@ class Leader:
             self._advance()
         running = 1 + sum(bool(self.host.registered_incarnation(node)) for node in self.replicas)
         self._short_since_s = min(self._short_since_s, now_s) if running < self.host.min_in_sync() else math.inf
-        is_short = now_s >= self._short_since_s + SHORTAGE_WAIT_S  # from then on, the replies name this cause
+        # from then on, the replies name this cause
+        is_short = now_s >= self._short_since_s + SHORTAGE_WAIT_S
         return (is_short and bool(self.pending)) or now_s - self._oldest_s(now_s) > UNCOMMITTED_S_MAX
 
     def _keep_log(self) -> None:

@@ -18,8 +18,10 @@ from mq9.errors import Mq9Error
 from mq9.features import VERIFIED_REPLICAS
 from mq9.v1 import meta_pb2 as meta
 
-POSITION_REPORT_S: Final = 0.5  # between two reports; the meta service notices the loss of older entries
-WITHHOLD_S_MAX: Final = 10.0  # less than an election waits if no other replica has all committed entries
+# between two reports; the meta service notices the loss of older entries
+POSITION_REPORT_S: Final = 0.5
+# less than an election waits if no other replica has all committed entries
+WITHHOLD_S_MAX: Final = 10.0
 
 
 class PositionReporter:
@@ -29,9 +31,12 @@ class PositionReporter:
         self._host = host
         self._leaders = leaders
         self._log_of = log_of
-        self._leaderless: dict[int, tuple[int, float]] = {}  # shard -> its epoch, and since when this broker has waited
-        self._marks: dict[int, tuple[int, int]] = {}  # shard -> the committed epoch and offset that the meta service has
-        self._withheld: dict[int, int] = {}  # shard -> the epoch whose last entries this broker has given up
+        # shard -> its epoch, and since when this broker has waited
+        self._leaderless: dict[int, tuple[int, float]] = {}
+        # shard -> the committed epoch and offset that the meta service has
+        self._marks: dict[int, tuple[int, int]] = {}
+        # shard -> the epoch whose last entries this broker has given up
+        self._withheld: dict[int, int] = {}
         self._due_s = -math.inf
         self._is_sending = False
 
@@ -58,7 +63,8 @@ class PositionReporter:
         positions = [*self._committed(), *self._log_ends(now_s)]
         if positions:
             self._is_sending = True
-            self._host.commit.then(self._send, positions, self._host.session.incarnation)  # when the logs are durable
+            # when the logs are durable
+            self._host.commit.then(self._send, positions, self._host.session.incarnation)
 
     def _committed(self) -> list[meta.SlotPosition]:
         return [

@@ -32,9 +32,11 @@ class Promises:
     def __init__(self, session: Session, now_s: Callable[[], float]) -> None:
         self._session = session
         self._now_s = now_s
-        self._version: meta.ViewVersion | None = None  # of the view; None: not all brokers know promises
+        # of the view; None: not all brokers know promises
+        self._version: meta.ViewVersion | None = None
         self._asked_s = -math.inf
-        self._got: dict[tuple[str, int], float] = {}  # each needed broker and its incarnation -> time of the question
+        # each needed broker and its incarnation -> time of the question
+        self._got: dict[tuple[str, int], float] = {}
         self._given_until_s: dict[str, float] = {}
 
     @property

@@ -34,12 +34,14 @@ class Replica:
     incarnation: int = 0  # the process that `match_offset` is valid for
     match_offset: int = 0  # stored up to here, with the same entries as the leader; <= log.last
     common_offset: int = 0  # the same, by its last reply to a probe
-    needed_offset: int = 0  # it can use the entries after this one; unlike the two above, it outlasts a restart
+    # it can use the entries after this one; unlike the two above, it outlasts a restart
+    needed_offset: int = 0
     rejections: int = 0  # attempts in a row that it could not store
     probe: int = 0  # number of the last probe; replies to earlier ones are ignored
     snapshot: SnapshotTransfer | None = None  # in SNAPSHOT only
     interrupted: SnapshotTransfer | None = None  # the last snapshot, until the replica has all data
-    timed: tuple[int, float] | None = None  # the offset of an entry without a reply, and when it was made
+    # the offset of an entry without a reply, and when it was made
+    timed: tuple[int, float] | None = None
     freed_offset: int = 0  # without room: it has got the deletions up to this entry
     next_keys_s: float = -math.inf  # and it gets the later ones from this time on
 

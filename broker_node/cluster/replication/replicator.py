@@ -54,7 +54,8 @@ REPAIR_S_PER_TICK: Final = 0.1
 OPEN_S_PER_TICK: Final = 0.05
 LEFT_OUT_PERIODS_MAX: Final = 10  # seconds without a place in any in-sync set of the other leaders
 ALONE_PERIODS_MAX: Final = 5  # seconds without a link to another broker
-HAND_OVER_INTERVAL_S: Final = 30.0  # a broker that cannot commit gives up its shards no more often than this
+# a broker that cannot commit gives up its shards no more often than this
+HAND_OVER_INTERVAL_S: Final = 30.0
 STORE_VIEW_RETRY_S: Final = 5.0  # a disk that has rejected a commit would reject the next one too
 _FORWARDED_BYTES_MIN: Final = 4096  # to count less would cost more time than it is worth
 _UNKNOWN: Final = meta.Slot()
@@ -99,17 +100,23 @@ class Replicator:
         self.leaders: dict[int, Leader] = {}
         self.followers: dict[int, Follower] = {}
         self.serving: set[int] = set()  # shards whose partition is open
-        self._forwarded_bytes = 0  # the part of `uncommitted_bytes` that the clients of other brokers have sent
+        # the part of `uncommitted_bytes` that the clients of other brokers have sent
+        self._forwarded_bytes = 0
         self._stalled_bytes = 0  # the part in shards that are not served, at the last tick
         self._partitions = partitions
         self._has_lease = False
         self._links: dict[str, PeerLink] = {}  # those that this broker opened
-        self._memberships: dict[int, meta.Slot] = {}  # the states of shards in which this broker has found itself as a replica
-        self._early_probes: dict[int, tuple[PeerLink, peer.Append]] = {}  # for shards that the view does not have yet
+        # the states of shards in which this broker has found itself as a replica
+        self._memberships: dict[int, meta.Slot] = {}
+        # for shards that the view does not have yet
+        self._early_probes: dict[int, tuple[PeerLink, peer.Append]] = {}
         self._to_seal: list[Leader] = []  # leaders with staged changes
-        self._sealed: list[tuple[Leader, int]] = []  # leaders and offsets of their entries in the open commit
-        self._opening: set[int] = set()  # shards whose follower becomes the leader when the open commit is durable
-        self._to_recheck: set[int] = set()  # shards whose change could not be processed yet; every tick tries again
+        # leaders and offsets of their entries in the open commit
+        self._sealed: list[tuple[Leader, int]] = []
+        # shards whose follower becomes the leader when the open commit is durable
+        self._opening: set[int] = set()
+        # shards whose change could not be processed yet; every tick tries again
+        self._to_recheck: set[int] = set()
         self._reported_unleadable: set[int] = set()
         self._primaries: dict[int, tuple[int, str]] = {}  # shard -> newest epoch, and its primary
         self._former_leaders: dict[int, dict[str, _FormerLeader]] = {}  # by shard and name
@@ -181,7 +188,8 @@ class Replicator:
 
     def schedule_seal(self, leader: Leader) -> None:
         self._to_seal.append(leader)
-        if len(self._to_seal) == 1:  # after `append`: if the commit is full, `then` closes it at once
+        # after `append`: if the commit is full, `then` closes it at once
+        if len(self._to_seal) == 1:
             self._sealed = []
             self.commit.then(self._on_commit, self._sealed)
 
@@ -195,7 +203,8 @@ class Replicator:
         for leader in leaders:
             if not leader.is_ended:
                 self._sealed.append((leader, leader.seal(self.commit.batch, now_s)))
-        for link in self._links.values():  # the replicas get their entries before the disk may block the loop
+        # the replicas get their entries before the disk may block the loop
+        for link in self._links.values():
             link.flush()
 
     def _on_commit(self, failure: Mq9Error | None, sealed: list[tuple[Leader, int]]) -> None:
@@ -281,7 +290,8 @@ class Replicator:
         if leader.slot in self.serving:
             self.serving.discard(leader.slot)
             self._partitions.pause(leader.slot)
-            if not leader.commit.is_idle:  # these changes can belong to changes in memory, so they must not be dropped
+            # these changes can belong to changes in memory, so they must not be dropped
+            if not leader.commit.is_idle:
                 self.commit.seal()
             leader.on_partition_closed()
 
@@ -425,7 +435,8 @@ class Replicator:
                 self._to_recheck.add(number)
             elif number not in self._opening and self._follower(number, slot.epoch).epoch <= slot.epoch:
                 self._opening.add(number)
-                self.commit.then(self._become_leader, number)  # after everything that the follower has staged
+                # after everything that the follower has staged
+                self.commit.then(self._become_leader, number)
         elif node in (*slot.replicas, *slot.adding, *slot.isr):
             self._follower(number, slot.epoch)
         elif follower is not None or not self._log(number).is_empty:
@@ -436,7 +447,8 @@ class Replicator:
         epoch, primary = self._primaries.get(slot.slot, (0, ""))
         if slot.epoch <= epoch:
             return
-        if slot.origin_epoch > epoch:  # the leader has served all slots before it has split or merged them
+        # the leader has served all slots before it has split or merged them
+        if slot.origin_epoch > epoch:
             epoch, primary = slot.origin_epoch, ""
             self._former_leaders.pop(slot.slot, None)
         self._primaries[slot.slot] = (slot.epoch, slot.primary)
@@ -478,7 +490,9 @@ class Replicator:
             return
         follower = self._follower(number, slot.epoch)
         if follower.epoch > slot.epoch or follower.log.epoch >= slot.epoch:
-            return  # there is a newer epoch already, or an earlier process of this broker has led in this one
+            # there is a newer epoch already, or an earlier process of this broker has led in this
+            # one
+            return
         if follower.log.needs_snapshot:
             if number not in self._reported_unleadable:
                 self._reported_unleadable.add(number)
@@ -580,7 +594,9 @@ class Replicator:
             if node in known.replicas or node in known.adding:
                 self._memberships[slot] = known
             elif known.epoch <= epoch:
-                return None  # the shard has moved away, or this broker does not know of its move yet: the leader tries again
+                # the shard has moved away, or this broker does not know of its move yet: the leader
+                # tries again
+                return None
         return self.followers.get(slot) or self._follower(slot, max(epoch, known.epoch))
 
     # --- Time -----------------------------------------------------------------------------------------------------
@@ -599,7 +615,8 @@ class Replicator:
         for leader in list(self.leaders.values()):
             if leader.tick():
                 self._stop_serving(leader)
-                if leader.waits_for_room():  # clients can delete when another leader has undone these entries
+                # clients can delete when another leader has undone these entries
+                if leader.waits_for_room():
                     self._give_up_entries(leader)
                 elif not any(map(self.link_incarnation, leader.view.isr)):
                     self._let_others_lead(leader.view, "no other replica can be reached")

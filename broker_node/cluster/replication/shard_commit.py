@@ -33,7 +33,8 @@ class ShardCommit:
         self._leader = leader
         self._waiting: list[Completion] = []
         self._counted_bytes = 0  # of the batch, in `Host.uncommitted_bytes`
-        self._is_scheduled = False  # the leader will seal the batch with the next commit of the broker
+        # the leader will seal the batch with the next commit of the broker
+        self._is_scheduled = False
 
     def set_hooks(self, before_seal: BeforeSeal, on_failure: OnFailure) -> None:
         """See `Commit.set_hooks`. `on_failure` is never called: after a failure, the shard gets a new partition."""

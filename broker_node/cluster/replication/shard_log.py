@@ -48,9 +48,12 @@ _LOG: Final = struct.Struct(">HQ")
 _HISTORY_MAX: Final = 64  # no replica is as far behind as older epochs
 _CHUNK_ROWS, _CHUNK_BYTES = 1000, 64 * 1024  # of the log, in one read
 _WINDOW_OFFSETS: Final = 64  # the start goes back in the log in such steps
-_DROPS_MAX: Final = 100  # old entries that one new entry removes because they are too many: their number falls in small steps
+# old entries that one new entry removes because they are too many: their number falls in small
+# steps
+_DROPS_MAX: Final = 100
 _SLOT: Final = Table.SLOT  # reading a member of an enum is slow
-_OTHER_BYTES: Final = 27  # at most, of an entry: the keys of both rows, and the start of the SLOT row
+# at most, of an entry: the keys of both rows, and the start of the SLOT row
+_OTHER_BYTES: Final = 27
 
 # Every table whose keys begin with the slot, except the tables of this log.
 SLOT_TABLES: Final = tuple(table for table in Table if table not in (Table.META, Table.SLOT, Table.SLOT_LOG))
@@ -61,7 +64,8 @@ class SlotRow(msgspec.Struct, array_like=True):
 
     last: int = 0
     history: History = []
-    needs_snapshot: bool = False  # a snapshot is incomplete: the rows here are not a state of the shard
+    # a snapshot is incomplete: the rows here are not a state of the shard
+    needs_snapshot: bool = False
 
 
 class LogRow(msgspec.Struct, array_like=True):
@@ -76,7 +80,8 @@ class Difference(NamedTuple):
 
     offset: int
     rows: dict[int, Changes]
-    is_complete: bool  # it is the last stored entry. Otherwise, some values can be those of later entries
+    # it is the last stored entry. Otherwise, some values can be those of later entries
+    is_complete: bool
 
 
 _decode_slot: Final = msgspec.msgpack.Decoder(SlotRow).decode
@@ -217,7 +222,8 @@ class ShardLog:
         """Replace the history; the next entry stores it. Call this also when `needs_snapshot` has changed."""
         self.history = history
         self.epoch = history[-1][0] if history else 0
-        self._row_end = encode(history[-_HISTORY_MAX:]) + encode(self.needs_snapshot)  # the SLOT row after its `last`
+        # the SLOT row after its `last`
+        self._row_end = encode(history[-_HISTORY_MAX:]) + encode(self.needs_snapshot)
 
     def _forget(self) -> None:
         self.has_unused_rows = True
@@ -309,7 +315,8 @@ class ShardLog:
         for newest in range(self.last, max(offset, self.log_start - 1), -1):
             self._drop(batch, newest, self._sizes.pop())
         self.last = offset
-        if self._sizes and not self._sizes[-1]:  # the keys of a part that stays are lost, so the entries before it are useless
+        # the keys of a part that stays are lost, so the entries before it are useless
+        if self._sizes and not self._sizes[-1]:
             self._forget()
 
     def restart(self, batch: Batch, offset: int, *, needs_snapshot: bool, history: History | None = None) -> None:
@@ -378,7 +385,8 @@ class ShardLog:
             if size > bytes_max and last < stored:
                 return Difference(last, rows, is_complete=False)
         offset = max(offset, stored)
-        while self._read_row(self.store.get(_SLOT, self._slot_key)).last > offset:  # the writer thread has committed meanwhile
+        # the writer thread has committed meanwhile
+        while self._read_row(self.store.get(_SLOT, self._slot_key)).last > offset:
             keys, offset = self.keys_after(offset)
             self._add_values(rows, keys)
         return Difference(offset, rows, is_complete=True)

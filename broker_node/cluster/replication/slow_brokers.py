@@ -56,7 +56,8 @@ class SlowBrokers:
         self._next_s = 0.0
         self._was_halting: set[str] = set()  # in the last period
         self.names: set[str] = set()  # the slow brokers, maybe this one too
-        self.standstills: dict[str, float] = {}  # the shares of this broker and the connected ones; the owner sets them
+        # the shares of this broker and the connected ones; the owner sets them
+        self.standstills: dict[str, float] = {}
 
     def add(self, name: str, delay_s: float) -> None:
         """A broker has stored an entry, this long after it was made."""

@@ -60,7 +60,8 @@ class SnapshotTransfer:
         self._log = log
         self._store = log.store
         self._appended_bytes = log.appended_bytes  # when the last part was read
-        self._tables = [] if kind is Kind.CHANGES else list(SLOT_TABLES)  # the first one is being read
+        # the first one is being read
+        self._tables = [] if kind is Kind.CHANGES else list(SLOT_TABLES)
         self._start, self._stop = shard_range(log.shard)
         self._held_rows: Rows = {}  # of the newest part, if it has only their digest
 
@@ -158,5 +159,5 @@ class SnapshotTransfer:
             slot=self._log.slot, epoch=self._epoch, copy=self.number, part=part, first=part == 0, last=self.has_read_tables,
             rows=encode(rows), keeps_rows=self.kind is Kind.CHANGES, has_only_keys=has_only_keys,
             offset=self.offset if self.has_read_tables and not has_only_keys else 0,
-        )  # fmt: skip
+        )
         return self.latest

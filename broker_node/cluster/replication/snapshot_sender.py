@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.cluster")
 
-KEYS_REST_FACTOR: Final = 9  # a replica without room gets the keys of the shard during at most a tenth of the time
+# a replica without room gets the keys of the shard during at most a tenth of the time
+KEYS_REST_FACTOR: Final = 9
 
 
 class SnapshotSender:
@@ -39,7 +40,8 @@ class SnapshotSender:
             replica.enter(State.FULL, now_s)
             return
         replica.enter(State.UNREACHABLE, now_s)
-        if replica.node in self._leader.holders():  # its data becomes incomplete, so it must not count as one
+        # its data becomes incomplete, so it must not count as one
+        if replica.node in self._leader.holders():
             self._leader.remove_holder(replica.node)
         elif self._host.may_send_snapshot(replica.node):
             replica.enter(State.SNAPSHOT, now_s)
@@ -102,7 +104,8 @@ class SnapshotSender:
         now_s = self._host.now_s()
         snapshot.is_unsent = False
         if (snapshot.kind is Kind.KEYS) != self._leader.lacks_room(replica.node):
-            replica.enter(State.FULL, now_s)  # its room has changed: after the next probe, it gets the other kind
+            # its room has changed: after the next probe, it gets the other kind
+            replica.enter(State.FULL, now_s)
         elif not snapshot.has_read_tables:
             self.send_part(replica, snapshot, snapshot.next_part())
         elif snapshot.kind is Kind.KEYS:

@@ -17,7 +17,8 @@ from broker_node.cluster.replication.replicator import Replicator
 from mq9.v1 import meta_pb2 as meta
 
 STORE_S: Final = 1.0  # time for the last changes of a closed partition. Then it opens again
-PATIENT_STORE_S: Final = 30.0  # the same if these can be the rows of hundreds of thousands of leases
+# the same if these can be the rows of hundreds of thousands of leases
+PATIENT_STORE_S: Final = 30.0
 
 
 class SplitOrMerge:

@@ -43,7 +43,8 @@ class AuditRelay:
         self._hooks = hooks
         self._events: deque[AuditEvent] = deque()
         self._stored = 0  # events that have left the queue
-        self._on_stored: deque[tuple[int, Done]] = deque()  # with the value of `_stored` for which each one waits
+        # with the value of `_stored` for which each one waits
+        self._on_stored: deque[tuple[int, Done]] = deque()
         self._dropped = 0  # events that found the queue full
         self._is_closed = False
 

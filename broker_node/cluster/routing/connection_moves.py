@@ -37,7 +37,8 @@ from mq9.nats.frames import Publish
 log = logging.getLogger("mq9.clients")
 
 ROOM: Final = b"$mq9.IN.ROOM"
-MAJORITY: Final = 0.6  # an agent that answers each message sends a third of its requests to other mailboxes
+# an agent that answers each message sends a third of its requests to other mailboxes
+MAJORITY: Final = 0.6
 REQUESTS_MIN: Final = 2 * ROUND  # with so many, chance does not make 60 % of an even spread
 STEADY_S: Final = 3.0  # a short program gains nothing from a move
 OBSERVE_S_MAX: Final = 120.0  # then a connection that should move has shown that it cannot
@@ -136,7 +137,8 @@ class ConnectionMoves:
         return tally.total >= REQUESTS_MIN and self.now_s() >= tally.began_s + pause_s
 
     def _may_move(self, session: Session) -> bool:
-        leads_slots = bool(self._router.partitions_here.slots)  # otherwise the broker exists to have clients
+        # otherwise the broker exists to have clients
+        leads_slots = bool(self._router.partitions_here.slots)
         is_possible = leads_slots and self._view.feature_level >= CONNECTION_MOVES
         return is_possible and session.is_movable and session.id not in self._departures.registrants
 

@@ -42,8 +42,10 @@ class Departures:
         self, node: str, requests: Requests, forwarder: Forwarder, windows: RelayedWindows, remote: RemoteRequestHandler
     ) -> None:
         self.moved = 0  # connections, since the start
-        self.is_ending_waits = False  # then the error of a waiting request means that it must be repeated
-        self.registrants: set[int] = set()  # clients whose connection alone shows that their agent runs
+        # then the error of a waiting request means that it must be repeated
+        self.is_ending_waits = False
+        # clients whose connection alone shows that their agent runs
+        self.registrants: set[int] = set()
         self._node = node
         self._requests = requests
         self._forwarder = forwarder

@@ -37,12 +37,15 @@ class Forward(msgspec.Struct, array_like=True, gc=False):
     header: bytes
     payload: bytes
     client_name: str
-    is_permitted: bool = False  # the client needs no owner token, because a grant permits the request
+    # the client needs no owner token, because a grant permits the request
+    is_permitted: bool = False
     account: Principal = NO_ACCOUNT  # of a request that may create a mailbox
     actor: Actor | None = None  # the client for the audit log; None: the sender has none
-    following: tuple[tuple[bytes, bytes, bytes], ...] = ()  # reply, header and payload of more SENDs, with the next numbers
+    # reply, header and payload of more SENDs, with the next numbers
+    following: tuple[tuple[bytes, bytes, bytes], ...] = ()
     author: Author | None = None  # the client, if there is access control
-    subjects: tuple[bytes, ...] = ()  # of `following`, if they differ. Their mailboxes are in the shard of `slot`
+    # of `following`, if they differ. Their mailboxes are in the shard of `slot`
+    subjects: tuple[bytes, ...] = ()
 
 
 # The outcome of a request, in its reply.
@@ -50,12 +53,16 @@ ANSWER: Final = 0  # processed; more replies can follow
 NOT_LEADER: Final = 1  # not processed; `epoch` is what the sender knows
 DONE: Final = 2  # processed, and the client gets no reply
 MOVED: Final = 3  # the slot moved to another broker before the outcome was known
-PROBE: Final = 4  # no reply: `request` is a client. When it shows a sign of life, its broker sends a row with the subject ALIVE
+# no reply: `request` is a client. When it shows a sign of life, its broker sends a row with the
+# subject ALIVE
+PROBE: Final = 4
 PUSHED: Final = 5  # messages of a window, whose request stays in flight
 
 ALIVE: Final = b"$mq9.IN.ALIVE"
-SENT_AWAY: Final = b"$mq9.IN.SENT_AWAY"  # the subject of the last row of a client: see `Presence.is_sent_away`
-STOP_WINDOW: Final = b"$mq9.IN.STOP_WINDOW"  # the client takes no messages for this reply subject: see relayed_windows.py
+# the subject of the last row of a client: see `Presence.is_sent_away`
+SENT_AWAY: Final = b"$mq9.IN.SENT_AWAY"
+# the client takes no messages for this reply subject: see relayed_windows.py
+STOP_WINDOW: Final = b"$mq9.IN.STOP_WINDOW"
 # Notices about a slot, which keep its requests in order: see forwarder.py.
 RETURNING: Final = b"$mq9.IN.RETURNING"
 RETURNED: Final = b"$mq9.IN.RETURNED"
@@ -73,7 +80,9 @@ class Reply(msgspec.Struct, array_like=True, gc=False):
     epoch: int = 0
     messages: list[Fetched] = []  # a part of a streamed FETCH
     fence: str = ""  # their fencing token
-    stored: int = 0  # if set: so many SENDs with the next numbers are stored, with ascending ids; `payload` is the first id
+    # if set: so many SENDs with the next numbers are stored, with ascending ids; `payload` is the
+    # first id
+    stored: int = 0
     msg_ids: list[int] = []  # or these are their ids
 
     @property

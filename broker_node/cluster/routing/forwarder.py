@@ -72,8 +72,11 @@ from mq9.v1 import meta_pb2 as meta
 from mq9.v1 import peer_pb2 as peer
 
 INTERNAL_WAIT_S: Final = 1.0  # of the broker's own requests, if too few brokers run
-_SAME_MIN: Final = 8  # so many consecutive SENDs to one mailbox cost less in one row than as a part of a burst to many mailboxes
-_ROW_BURSTS_MAX: Final = 64  # more would save nothing, and a rejected message is searched among them
+# so many consecutive SENDs to one mailbox cost less in one row than as a part of a burst to many
+# mailboxes
+_SAME_MIN: Final = 8
+# more would save nothing, and a rejected message is searched among them
+_ROW_BURSTS_MAX: Final = 64
 _WAIT_BYTES: Final = 1024  # more than a waiting request with the longest address
 _NO_INBOX: Final = b"$mq9.IN.DONE"  # a reply subject whose replies no client gets
 
@@ -155,11 +158,14 @@ class Forwarder:
         self._waiting_bytes = 0  # see the function
         self._last_number = 0
         self._requests: defaultdict[PeerLink, dict[int, _InFlight]] = defaultdict(dict)
-        self._answered: dict[PeerLink, tuple[int, Forwardable]] = {}  # the request with the latest reply, and its number
+        # the request with the latest reply, and its number
+        self._answered: dict[PeerLink, tuple[int, Forwardable]] = {}
         self._clients: dict[int, _ClientForwards] = {}
-        self._probes: dict[int, int] = {}  # slot -> the request that tests whether its leader serves it
+        # slot -> the request that tests whether its leader serves it
+        self._probes: dict[int, int] = {}
         self._returning: dict[int, PeerLink] = {}  # by slot
-        self._open_rows: dict[int, SendRow] = {}  # by shard. They count as in flight, and no later row may overtake them
+        # by shard. They count as in flight, and no later row may overtake them
+        self._open_rows: dict[int, SendRow] = {}
         self._shards: list[int] = []  # for each slot, the first one of its shard
         self._timer: Cancellable | None = None
         self._is_closed = False
@@ -197,7 +203,8 @@ class Forwarder:
         if _has_closed(request.client):
             if request.is_long_poll:
                 return
-            request.client = ClosedClient(request.client)  # the next leader would remember the client for ever
+            # the next leader would remember the client for ever
+            request.client = ClosedClient(request.client)
         if request.client.id in self.parked and request.is_long_poll:
             assert isinstance(request, Request), "only clients wait"
             self.parked[request.client.id].append(request)
@@ -318,7 +325,8 @@ class Forwarder:
         if view.feature_level >= (SHARDS if is_mixed else FORWARDED_RUNS):
             link.send_row("forwards", envelope, row.size + ROW_BYTES * count)
             return
-        for message, single in zip(row.messages, split_burst(envelope, lambda _: row.slot), strict=True):  # a shard has one slot
+        # a shard has one slot
+        for message, single in zip(row.messages, split_burst(envelope, lambda _: row.slot), strict=True):
             link.send_row("forwards", single, size_of([message]) + ROW_BYTES)
 
     def _on_sent(self, client: Client, count: int, size: int) -> None:
@@ -331,7 +339,8 @@ class Forwarder:
 
     def _send_over(self, link: PeerLink, request: Forwardable) -> int:
         if _has_closed(request.client):
-            request.client = ClosedClient(request.client)  # both brokers would remember the client for ever
+            # both brokers would remember the client for ever
+            request.client = ClosedClient(request.client)
         is_of_feed = _is_of_feed(request)
         is_waiting = request.is_long_poll and request.client.id and not is_of_feed
         if self.in_flight >= FORWARDS_MAX or (is_waiting and not self.long_polls.has_room(request.client.account.name)):
@@ -341,7 +350,8 @@ class Forwarder:
         client, slot, size = request.client, request.slot, request.size
         reply_to = request.reply_to
         if not reply_to and self._view.feature_level < ENDED_FORWARDS and request.subject.startswith(DONE_PREFIX):
-            reply_to = _NO_INBOX  # otherwise a leader of the previous release would never end the request
+            # otherwise a leader of the previous release would never end the request
+            reply_to = _NO_INBOX
         row = Forward(
             request=number,
             slot=slot,
@@ -404,7 +414,8 @@ class Forwarder:
         self._reject_without_brokers()
         for request in self.pending.pop_overdue(self._clock.monotonic_s()):
             request.reply_error(error("UNAVAILABLE", reason="no broker serves this mailbox at the moment, retry"))
-        accepted, self._probes = self._probes, {}  # a leader has accepted a probe that it did not return since the last tick
+        # a leader has accepted a probe that it did not return since the last tick
+        accepted, self._probes = self._probes, {}
         for slot in self.pending.slots():
             self.retry_slot(slot, all_requests=slot in accepted)
         if (self.pending.slots() or self._probes) and self._timer is None:
@@ -537,7 +548,8 @@ class Forwarder:
             if forwards.long_polls.pop(number, None) is not None:
                 self.long_polls.add(forwards.account, -1)
         elif request.client.id:
-            request.client = ClosedClient(request.client)  # the connection has closed, so no broker may remember it from now on
+            # the connection has closed, so no broker may remember it from now on
+            request.client = ClosedClient(request.client)
 
     def _uncount(self, request: Forwardable) -> None:
         self.in_flight -= 1

@@ -88,10 +88,12 @@ class Keepalives:
 
         def renew() -> None:
             counts = self._registry.keep_alive(renewals)
-            slots = self._registry.slots if self._view.may_serve() else ()  # otherwise, others may lead them
+            # otherwise, others may lead them
+            slots = self._registry.slots if self._view.may_serve() else ()
             done(None, msgspec.msgpack.encode(Renewed(pack_slots(slots), counts)))
 
-        if self._registry.is_moving():  # in a large registry, the leases of the other slots could lapse meanwhile
+        # in a large registry, the leases of the other slots could lapse meanwhile
+        if self._registry.is_moving():
             self._registry.keep_alive(renewals)
         self._registry.after_moves(renew)
 

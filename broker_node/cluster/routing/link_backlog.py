@@ -17,7 +17,8 @@ from mq9.clock import Clock
 
 TURN_S: Final = 0.05  # in one iteration of the event loop
 ROWS_AT_ONCE: Final = 256  # between two readings of the clock
-_NOTICED_S: Final = 0.005  # less time is added to the next iteration, which saves a call in each one
+# less time is added to the next iteration, which saves a call in each one
+_NOTICED_S: Final = 0.005
 
 Handler = Callable[[Any, Sequence[Any]], None]
 

@@ -101,7 +101,8 @@ class MailboxRouter:
             RETURNED: lambda link, slot: self.forwarder.on_all_returned(link, int(slot)),
             QUOTA_USE: self._quotas.on_notice,
         }
-        self.internal_handlers: dict[bytes, InternalHandler] = {  # the monitoring and extensions add their own
+        # the monitoring and extensions add their own
+        self.internal_handlers: dict[bytes, InternalHandler] = {
             LIST_PUBLIC: self._lists.on_request,
             transfers.CHECK: lambda slot, body, done: self.partition(slot).transfers.on_check(body, done),
             transfers.STORE: lambda slot, body, done: self.partition(slot).transfers.on_store(body, done),
@@ -154,7 +155,8 @@ class MailboxRouter:
                 self.departures.on_agent_request(request)
         partition = self.partitions_here.get(request.slot)
         if partition is None:
-            if isinstance(request, RemoteRequest) and request.needs_client:  # only its own broker reports the end of a client
+            # only its own broker reports the end of a client
+            if isinstance(request, RemoteRequest) and request.needs_client:
                 request.reply_moved()
             else:
                 self.forwarder.forward(self._windows.relayed(request))
@@ -344,14 +346,16 @@ class MailboxRouter:
             leader = self._view.leader(slot.slot), self._view.epoch(slot.slot)
             if leader[0] and self._leaders.get(slot.slot) != leader:
                 self._leaders[slot.slot] = leader
-                self._broker.directory.resync()  # the former leader may have died before it sent an event
+                # the former leader may have died before it sent an event
+                self._broker.directory.resync()
                 for extension in self._extensions:
                     extension.on_leader(slot.slot)
 
     def on_link_up(self, link: PeerLink) -> None:
         """This broker opened a link."""
         self._links[link.node] = link
-        notice = Reply(0, subject=MISSED_PUBLIC)  # the other broker missed the events of public mailboxes
+        # the other broker missed the events of public mailboxes
+        notice = Reply(0, subject=MISSED_PUBLIC)
         link.send_row("replies", notice, notice.size)
         for extension in self._extensions:
             extension.on_link_up(link)

@@ -20,8 +20,10 @@ class PendingRequests:
         self._queues: dict[int, deque[Forwardable]] = {}
         self._bytes_of: dict[int, int] = {}
         self._places_of: dict[int, Shares] = {}
-        self._accounts: dict[Forwardable, str] = {}  # a request keeps its place when its client disconnects
-        self.returned: dict[int, set[Forwardable]] = {}  # while a broker returns the requests of a slot: those at the front
+        # a request keeps its place when its client disconnects
+        self._accounts: dict[Forwardable, str] = {}
+        # while a broker returns the requests of a slot: those at the front
+        self.returned: dict[int, set[Forwardable]] = {}
 
     def __contains__(self, slot: int) -> bool:
         return slot in self._queues

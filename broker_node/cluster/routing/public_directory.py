@@ -30,7 +30,8 @@ LIST_PUBLIC: Final = b"$mq9.IN.PUBLIC.LIST"
 MISSED_PUBLIC: Final = b"$mq9.IN.PUBLIC.MISSED"
 _SLOT: Final = struct.Struct(">H")
 
-Position = bytes  # slot u16, storage u8, row key: the page continues after it; the slot alone: at its beginning
+# slot u16, storage u8, row key: the page continues after it; the slot alone: at its beginning
+Position = bytes
 
 
 class _PageRequest(msgspec.Struct, array_like=True):

@@ -37,7 +37,8 @@ class QuotaReports:
         self._links = links
         self._hooks = hooks
         self._informed: set[PeerLink] = set()  # they have carried all reports
-        self._senders: dict[str, PeerLink] = {}  # the open links on which reports have arrived, by broker
+        # the open links on which reports have arrived, by broker
+        self._senders: dict[str, PeerLink] = {}
         self._is_due = False
         use.on_urgent = self._send_soon
 

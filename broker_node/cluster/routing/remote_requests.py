@@ -57,16 +57,20 @@ if TYPE_CHECKING:
     from broker_node.dispatch.broker import Broker
 
 _SEND: Final = COMMANDS[b"MSG", b"SEND"]
-_BURST_MAX: Final = 64  # rows in one call of `MixedSends.send`; the list is copied again after each row that it rejects
+# rows in one call of `MixedSends.send`; the list is copied again after each row that it rejects
+_BURST_MAX: Final = 64
 _STORED_BYTES: Final = Reply(0, payload=SEND_REPLY % (1 << 64)).size
 _ID_BYTES: Final = 9  # of a number in a row
-_ACKS_WAIT_S: Final = 0.05  # nobody waits for the replies to acknowledgements, so those of this time share a batch
-FIRST_REMOTE_ID: Final = 1 << 48  # of clients of other brokers; clients of this broker are numbered from 1
+# nobody waits for the replies to acknowledgements, so those of this time share a batch
+_ACKS_WAIT_S: Final = 0.05
+# of clients of other brokers; clients of this broker are numbered from 1
+FIRST_REMOTE_ID: Final = 1 << 48
 remote_ids = count(FIRST_REMOTE_ID)
 
 # A request between brokers: gets the slot, the payload and a function for the reply, or raises an Mq9Error.
 InternalHandler = Callable[[int, bytes, Callable[[Mq9Error | None, bytes], None]], None]
-_Dropped = deque[tuple[PeerLink, int, int]]  # requests that have ended without a reply: the link, the number and the slot
+# requests that have ended without a reply: the link, the number and the slot
+_Dropped = deque[tuple[PeerLink, int, int]]
 
 
 class RemoteClient(NullClient):
@@ -114,10 +118,12 @@ class RemoteRequest(Request):
         reply = self._new_reply()
         if self.reply_to:
             reply.header, reply.payload = header, payload
-            if self._has_replied:  # brokers of feature level 1 publish the later parts of a stream to this subject
+            # brokers of feature level 1 publish the later parts of a stream to this subject
+            if self._has_replied:
                 reply.subject = self.reply_to
         else:
-            reply.outcome, reply.payload = DONE, payload if self.command is _SEND else b""  # for the span of the request
+            # for the span of the request
+            reply.outcome, reply.payload = DONE, payload if self.command is _SEND else b""
         self._has_replied = True
         try:
             self._link.send_row("replies", reply, reply.size)
@@ -289,7 +295,8 @@ class RemoteRequestHandler:
                 outcome, payload = ANSWER if forward.reply else DONE, SEND_REPLY % msg_ids[position]
                 link.send_row("replies", Reply(forward.request, outcome, b"", b"", payload), _STORED_BYTES)
                 continue
-            client = RemoteClient(forward.client_name, forward.dialect)  # the real one may have disconnected
+            # the real one may have disconnected
+            client = RemoteClient(forward.client_name, forward.dialect)
             client.actor = forward.actor or NO_ACTOR
             RemoteRequest(self._broker, link, client, forward, self._dropped).fail(failure)
 

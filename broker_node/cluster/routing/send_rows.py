@@ -15,7 +15,8 @@ from mq9.nats.frames import Publish
 _subject: Final = attrgetter("subject")
 _content: Final = attrgetter("reply", "header", "payload")
 
-Origin = tuple[int, Actor | None, Author | None]  # what the leader needs of a client; the number is its dialect
+# what the leader needs of a client; the number is its dialect
+Origin = tuple[int, Actor | None, Author | None]
 
 
 def origin_of(sends: RequestBurst) -> Origin:
@@ -37,7 +38,8 @@ class SendRow:
     slot: int  # of the first message
     size: int = 0
     messages: list[Publish] = field(default_factory=list)
-    bursts: list[tuple[RequestBurst, list[Publish]]] = field(default_factory=list)  # the same by client
+    # the same by client
+    bursts: list[tuple[RequestBurst, list[Publish]]] = field(default_factory=list)
     number: int = 0  # of the first message, when the row is sent
 
     def envelope(self, epoch: int, *, is_mixed: bool) -> Forward:

@@ -52,12 +52,14 @@ _MESSAGE: Final = struct.Struct(">BI")  # whether it is compressed, and its leng
 KEEPALIVE_S: Final = limits.PEER_KEEPALIVE_MS / 1000
 _CHECKS_PER_KEEPALIVE: Final = 4
 _SILENT_CHECKS_MAX: Final = 10
-_TCP_INFO: Final = struct.Struct("=2xBB52xI")  # of Linux: retransmissions, probes, and ms since the last acknowledgement
+# of Linux: retransmissions, probes, and ms since the last acknowledgement
+_TCP_INFO: Final = struct.Struct("=2xBB52xI")
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _RETRANSMISSIONS_MAX: Final = 2  # in a local network, the next one is sent after 1.4 s
 _UNACKNOWLEDGED_MS_MAX: Final = 1400
 _WINDOW_BYTES: Final = 16 * 1024 * 1024  # that the other end may send before it needs an update
-_WINDOW_BYTES_FIRST: Final = 65_535  # of each connection and each stream, until the other end changes it
+# of each connection and each stream, until the other end changes it
+_WINDOW_BYTES_FIRST: Final = 65_535
 _UNKNOWN_BYTES_MAX: Final = 64 * 1024  # a client may send this much before it is known
 _FRAME_BYTES_MAX: Final = 1024 * 1024 + _MESSAGE.size  # a full batch is one frame
 _STATUS: Final = {b"%d" % status.value[0]: status.name for status in grpc.StatusCode}
@@ -101,7 +103,8 @@ class GrpcStream(asyncio.Protocol):
         # Output
         self._has_responded = False
         self._is_full = False  # the socket has not accepted everything
-        self._unsent = memoryview(b"")  # the part of a message for which the other end has no window
+        # the part of a message for which the other end has no window
+        self._unsent = memoryview(b"")
         self._connection_window = self._stream_window = _WINDOW_BYTES_FIRST
 
     # --- Called by its owner --------------------------------------------------------------------------------------
@@ -153,7 +156,8 @@ class GrpcStream(asyncio.Protocol):
             self._http2.close_connection()  # the client uses another one for its next stream
             self._write_control()
             self._reason = self._reason or "this end closed the stream"
-            self._transport.resume_reading()  # a connection that closes with unread data is reset, and the status lost
+            # a connection that closes with unread data is reset, and the status lost
+            self._transport.resume_reading()
 
     def abort(self) -> None:
         """Close the connection, without the data that waits."""
@@ -224,7 +228,8 @@ class GrpcStream(asyncio.Protocol):
                 self._on_window_update(number, data[start + _FRAME.size : end])
             else:
                 events = self._http2.receive_data(bytes(data[start:end]))
-                self._write_control()  # first of all: larger windows are valid after the acknowledgement of the settings
+                # first of all: larger windows are valid after the acknowledgement of the settings
+                self._write_control()
                 for event in events:
                     self._on_event(event)
             start = end
@@ -293,7 +298,8 @@ class GrpcStream(asyncio.Protocol):
         for future in (self.headers, self.first):
             if not future.done():
                 future.set_exception(StreamClosed(reason))
-                future.exception()  # without this call, asyncio logs an error if no task awaits the future
+                # without this call, asyncio logs an error if no task awaits the future
+                future.exception()
         self._on_closed(reason)
 
     def _check_alive(self) -> None:
@@ -321,7 +327,8 @@ class GrpcStream(asyncio.Protocol):
         """Whether the other machine acknowledges no packets. It does that also while its process is busy or stopped."""
         connection = self._transport.get_extra_info("socket")
         if sys.platform == "linux" and connection is not None:
-            with suppress(OSError, struct.error):  # the socket has closed, or a sandbox does not have these figures
+            # the socket has closed, or a sandbox does not have these figures
+            with suppress(OSError, struct.error):
                 info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
                 retransmissions, probes, unacknowledged_ms = _TCP_INFO.unpack(info)
                 return bool(max(retransmissions, probes) > _RETRANSMISSIONS_MAX and unacknowledged_ms >= _UNACKNOWLEDGED_MS_MAX)

@@ -69,7 +69,8 @@ class _Lane:
     def __init__(self) -> None:
         self.queued_bytes = 0  # not given to the stream yet
         self.parts: list[bytes] = []  # the open batch: serialized messages
-        self.rows: defaultdict[str, list[msgspec.Struct]] = defaultdict(list)  # the open batch: rows, by field
+        # the open batch: rows, by field
+        self.rows: defaultdict[str, list[msgspec.Struct]] = defaultdict(list)
         self._count = 0  # of messages and rows in the open batch
         self._open_bytes = 0
         self._sealed: deque[bytes] = deque()  # complete batches
@@ -108,7 +109,7 @@ class Link:
     """One end of a stream. `node` and `incarnation` are those of the broker at the other end."""
 
     __slots__ = ("__weakref__", "_bounds", "_is_flush_due", "_loop", "_others", "_replication", "_stream", "_written", "ended",
-                 "incarnation", "is_dialed", "is_up", "node", "reason")  # fmt: skip
+                 "incarnation", "is_dialed", "is_up", "node", "reason")
 
     def __init__(self, node: str, incarnation: int, bounds: Bounds, stream: Stream, *, is_dialed: bool) -> None:
         self._bounds = bounds

@@ -121,7 +121,8 @@ class PeerLinks:
         """Listen for other brokers. Returns the port. Raises OSError."""
         listener = self._bind()
         self._listener = self._spawn(self._accept(listener, connections_max))
-        self._listener.add_done_callback(lambda _: listener.close())  # also if the task never begins
+        # also if the task never begins
+        self._listener.add_done_callback(lambda _: listener.close())
         port: int = listener.getsockname()[1]
         return port
 
@@ -219,7 +220,8 @@ class PeerLinks:
             if self._clock.monotonic_s() - began_s > STEADY_S:
                 wait_s = 0.0
             wait_s = next_pause(wait_s, REDIAL_S, limits.PEER_REDIAL_S_MAX)
-            await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))  # spreads the dialing of many brokers
+            # spreads the dialing of many brokers
+            await asyncio.sleep(wait_s * random.uniform(0.5, 1.0))
 
     async def _dial(self, peer: _Peer) -> None:
         host, _, port = peer.address.rpartition(":")
@@ -248,7 +250,7 @@ class PeerLinks:
         request = [
             (":method", "POST"), (":scheme", "https" if tls is not None else "http"), (":path", PATH),
             (":authority", host_port(host, port)), ("te", "trailers"), ("content-type", "application/grpc"),
-        ]  # fmt: skip
+        ]
         if self._settings.cluster_token:
             request.append(("authorization", f"Bearer {self._settings.cluster_token}"))
         stream = GrpcStream(request)
@@ -271,7 +273,8 @@ class PeerLinks:
     async def _accept(self, listener: socket.socket, connections_max: int) -> None:
         """Accept connections until this task is cancelled."""
         while True:
-            await _readable(listener)  # a cancelled `sock_accept` can lose a connection that it has accepted
+            # a cancelled `sock_accept` can lose a connection that it has accepted
+            await _readable(listener)
             try:
                 connection, _ = listener.accept()
             except BlockingIOError:
@@ -406,7 +409,8 @@ class PeerLinks:
             return
         try:
             self._events.on_batch(link, batch)
-        except Exception:  # a bug in one handler ends the link, not the process; the brokers connect again
+        except Exception:
+            # a bug in one handler ends the link, not the process; the brokers connect again
             log.exception("closing the link of %s: a bug in the handler of a batch", link.node)
             link.close("a bug in the handler of a batch")
 

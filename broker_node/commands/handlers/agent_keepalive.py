@@ -26,7 +26,8 @@ _decoder: Final = msgspec.json.Decoder(KeepaliveRequest)
 
 def handle(request: Request) -> None:
     """Reply: `{error, agents}`, without `agents` if a shard has not replied."""
-    if request.broker.feature_level < AGENT_LEASES:  # as the older brokers of this cluster would reply
+    # as the older brokers of this cluster would reply
+    if request.broker.feature_level < AGENT_LEASES:
         raise error("UNKNOWN_COMMAND", subject=request.subject.decode())
 
     def on_renewed(count: int | None) -> None:

@@ -40,7 +40,8 @@ def _mailbox_of(request: Request, body: AgentBody) -> str:
     current = broker.registry.mailbox_of(body.name) if trust.policy.signers else None
     mailbox = body.address(broker.settings.naming, current[1] if current is not None else "")
     names = broker.access.names_of(broker.access.tenant_at(mailbox))
-    if names.is_exact and mailbox == hashed_address(body.name):  # other tenants can have such agents from earlier releases
+    # other tenants can have such agents from earlier releases
+    if names.is_exact and mailbox == hashed_address(body.name):
         check_agent(body.name, (names.tenant,))
     return mailbox
 

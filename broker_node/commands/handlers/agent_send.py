@@ -23,7 +23,8 @@ from mq9.protocol.headers import with_lines, without
 from mq9.protocol.options import NEW_TASK
 from mq9.protocol.routing import Reason
 
-_NO_ROOM: Final = ("MAILBOX_FULL", "LIMIT_EXCEEDED")  # not STORAGE_FULL: another replica may have stored the message
+# not STORAGE_FULL: another replica may have stored the message
+_NO_ROOM: Final = ("MAILBOX_FULL", "LIMIT_EXCEEDED")
 _FOR_ALL_AGENTS: Final = ("INVALID_HEADER", "POLICY_VIOLATION")
 
 Fields = dict[str, Any]  # of a reply

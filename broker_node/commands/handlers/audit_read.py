@@ -36,7 +36,8 @@ def handle(request: Request) -> None:
     audit_log = audit.logs[0 if request.partition.shard is None else request.slot]
     limit = bounded("limit", body.limit, AUDIT_EVENTS_PER_ROW, 1, AUDIT_EVENTS_PER_ROW)
     if body.offset is not None:
-        request.event = None  # only the first page is an event. Otherwise `mq9 audit --follow` would never come to an end
+        # only the first page is an event. Otherwise `mq9 audit --follow` would never come to an end
+        request.event = None
         offset = max(audit_log.first_offset, bounded("offset", body.offset, 0, 0, _OFFSET_MAX))
     else:
         offset = audit_log.offset_at(bounded("since_ms", body.since_ms, 0, 0, _OFFSET_MAX))

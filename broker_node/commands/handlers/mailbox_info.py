@@ -34,7 +34,8 @@ def reply(request: Request, mailbox: Mailbox) -> None:
     partition = request.partition
 
     def scan() -> Scan:
-        is_owner = bool(request.owner_hash) or not mailbox.definition.public  # everybody knows the name of a public mailbox
+        # everybody knows the name of a public mailbox
+        is_owner = bool(request.owner_hash) or not mailbox.definition.public
         fields = describe(mailbox, partition.groups, partition.clock, for_owner=is_owner)
         fields |= partition.fields_of(mailbox)
         may_see_users = is_owner or request.owner_hash is None  # with a grant

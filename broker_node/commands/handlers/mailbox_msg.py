@@ -20,7 +20,8 @@ def handle(request: Request) -> None:
     partition = request.partition
     address, priority = split_address(partition.mailboxes, request.client, request.argument)
     mailbox = partition.mailboxes.find(address, request.owner_hash)
-    if address != address_in(request.command.scope, request.argument):  # the gate did not know that this mailbox exists
+    # the gate did not know that this mailbox exists
+    if address != address_in(request.command.scope, request.argument):
         authorize_message(request, address)
     offer = Offer(V1, mailbox, mailbox.address, request.header, b"", request.payload, author=request.author, request=request)
     options = prepare(partition.mailboxes, offer)

@@ -48,7 +48,8 @@ class _Kind(NamedTuple):
     start: bytes
     stop: bytes
     id_bytes: slice
-    remove: Callable[[Partition, Mailbox, bytes, str | None], bool]  # gets the id and the user. False: it stays
+    # gets the id and the user. False: it stays
+    remove: Callable[[Partition, Mailbox, bytes, str | None], bool]
 
 
 def _remove_upload(partition: Partition, mailbox: Mailbox, digest: bytes, user: str | None) -> bool:
@@ -95,7 +96,8 @@ def _remove_task(partition: Partition, mailbox: Mailbox, task_id: bytes, user: s
     author = task.head.opening.author
     if user is not None and (author is None or author.name != user):
         return False
-    if task.head.has_parent:  # one in this shard replies at once; the reply of another one counts for the next request
+    # one in this shard replies at once; the reply of another one counts for the next request
+    if task.head.has_parent:
         tasks.subtasks.check_parent(mailbox, task)
     if tasks.ranking.is_needed(mailbox, task):
         return False

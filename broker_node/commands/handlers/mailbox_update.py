@@ -71,5 +71,6 @@ def _check_unchanged(mailbox: Mailbox, body: UpdateRequest) -> None:
         ("storage", "disk" if body.storage == "lmdb" else body.storage, definition.storage),
         ("group_keep", body.group_keep, definition.group_keep_s),
     ):
-        if wanted and wanted != present:  # an empty value is what many clients send for an absent field
+        # an empty value is what many clients send for an absent field
+        if wanted and wanted != present:
             raise error("INVALID_REQUEST", reason=f"{name} of a mailbox cannot change: only MAILBOX.CREATE sets it")

@@ -121,7 +121,8 @@ def _complete(
         if request.broker.access.checks is not None:
             screen_with_files(request, mailbox, update, beginning, beginnings)
         update.link = link
-    except Forbidden as failure:  # most clients wait for no reply here, so the worker would repeat its work
+    except Forbidden as failure:
+        # most clients wait for no reply here, so the worker would repeat its work
         update.state, update.reason, update.result, refusal = TaskState.FAILED, failure.text, b"", failure
         if request.event is not None:
             request.event.result = failure.code
@@ -134,7 +135,8 @@ def _result(request: Request) -> bytes:
     if len(payload) > JSON_BODY_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(payload), limit=JSON_BODY_BYTES_MAX)
     headers = {name.lower(): value for name, value in header_dict(request.header).items()} if request.header else {}
-    kind = "json" if "mq9-object" in headers else headers.get("mq9-type", "")  # then mq9-type describes the object
+    # then mq9-type describes the object
+    kind = "json" if "mq9-object" in headers else headers.get("mq9-type", "")
     result = as_json(kind, payload)
     if not result:
         raise error("INVALID_REQUEST", reason="the result of a task is JSON, or text in UTF-8")

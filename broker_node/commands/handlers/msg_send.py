@@ -55,7 +55,8 @@ def handle(request: Request) -> None:
     if options.task_group:
         if options.alternatives:
             raise error("INVALID_HEADER", name="mq9-alternatives", reason="the tasks of a group stay in one mailbox")
-        offer.options = options = replace(options, idempotency_id=b"")  # its index is its idempotency id
+        # its index is its idempotency id
+        offer.options = options = replace(options, idempotency_id=b"")
     elif options.is_imported and not options.context_bytes:
         offer.options = options = replace(options, session=b"")
     signal = take_signal(request, offer) if options.signal else None

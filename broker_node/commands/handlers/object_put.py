@@ -16,7 +16,8 @@ from mq9.limits import OBJECT_BYTES_MAX, OBJECT_PART_BYTES_MAX, OBJECT_PARTS_MAX
 from mq9.protocol.headers import header_dict, object_in
 from mq9.protocol.options import is_task_id
 
-_UNVERIFIED_SHARE: Final = 0.5  # of the mailbox and of its overdraft, for uploads that name a task of another mailbox
+# of the mailbox and of its overdraft, for uploads that name a task of another mailbox
+_UNVERIFIED_SHARE: Final = 0.5
 
 
 def handle(request: Request) -> None:
@@ -38,7 +39,8 @@ def handle(request: Request) -> None:
         if stored is None:
             _check_size(request, mailbox, head)
             account = _check_room(request, mailbox)
-            if head is not None and objects.head(backend, mailbox.address, digest) is None:  # expired data has made room
+            # expired data has made room
+            if head is not None and objects.head(backend, mailbox.address, digest) is None:
                 raise error("OBJECT_NOT_FOUND", reason="its earlier parts have expired")
             objects.put(mailbox, digest, part, data, account)
         backend.commit.then(request.finish)
@@ -79,7 +81,8 @@ def _check_room(request: Request, mailbox: Mailbox) -> str | None:
     is_accepted = is_task_id(task_id) and partition.feature_level >= COUNTED_USERS
     task = partition.tasks.store.find(mailbox, task_id) if is_accepted else None
     unused_max = max(partition.settings.max_mailbox_bytes, OVERDRAFT_BYTES_MIN) * _UNVERIFIED_SHARE
-    if task is not None and not task.head.has_ended:  # its id is the proof, as for a signal: uploads have no owner token
+    # its id is the proof, as for a signal: uploads have no owner token
+    if task is not None and not task.head.has_ended:
         check_task_room(partition.writer, mailbox, task, size)
         if task.head.overdraft_bytes:
             partition.tasks.store.stage(mailbox, task, None)

@@ -24,7 +24,8 @@ from mq9.protocol.requests import decode
 _ID: Final = re.compile(r"([0-7][0-9a-f]{15})?\.([0-9]{1,15})")
 _ORIGIN: Final = Origin(name="an answer", permits=("open task",), grant=None, policy="request", can_review=False)
 _HEADER: Final = b"NATS/1.0\r\nmq9-task: %b\r\nmq9-if-generation: %d\r\nmq9-type: json\r\nmq9-msg-id: %b\r\n\r\n"
-_NO_DIGITS: Final = bytes.maketrans(b"0123456789", b"ghijklmnop")  # the content policy could take them for a card number
+# the content policy could take them for a card number
+_NO_DIGITS: Final = bytes.maketrans(b"0123456789", b"ghijklmnop")
 
 
 class TaskAnswerRequest(msgspec.Struct):

@@ -36,7 +36,8 @@ _ROWS_PER_CHANGE: Final = 40
 _BATCHES_PER_S: Final = 10  # with a rate limit
 _PAYLOAD_BYTES_PER_TURN: Final = 256  # so the queue takes about a quarter of a request
 
-_Part = Generator[int | NotLoaded, None, bool]  # a scan that returns whether another request must follow
+# a scan that returns whether another request must follow
+_Part = Generator[int | NotLoaded, None, bool]
 
 
 class _Action(NamedTuple):
@@ -51,7 +52,8 @@ _ACTIONS: Final = {
     "retry": _Action(Permission.SEND, UNFINISHED, can_recur=True),
     "cancel": _Action(Permission.SEND, frozenset(TaskState) - ENDED, can_recur=False),
     "resume": _Action(Permission.SEND, frozenset({TaskState.WORKING}), can_recur=True),
-    "delete": _Action(Permission.MANAGE, frozenset(TaskState), can_recur=False),  # an open task is reported as a failure
+    # an open task is reported as a failure
+    "delete": _Action(Permission.MANAGE, frozenset(TaskState), can_recur=False),
 }
 
 
@@ -179,7 +181,8 @@ class _Batch:
         if action == "resume":
             return head.pause is not None
         if action == "cancel":
-            return not head.cleanup_of  # or a second operation would stop the compensation that the first one has caused
+            # or a second operation would stop the compensation that the first one has caused
+            return not head.cleanup_of
         return not (action == "retry" and head.moved_to)
 
     def _select(self, limit: int | None) -> Generator[int, None, list[_Turn]]:

@@ -17,7 +17,8 @@ def handle(request: Request) -> None:
     """The body is ignored. Reply: `{error:""}`, once the deletion is durable. Other mailboxes follow in the background."""
     id_in(request.argument)
     partition, mailbox, request_id = request.partition, request.mailbox(), request.request_id()
-    may_be_repeat = request_id and not _exists(request)  # a caller can use one key for several tasks
+    # a caller can use one key for several tasks
+    may_be_repeat = request_id and not _exists(request)
     if may_be_repeat and partition.writer.reply_if_duplicate(mailbox, request_id, lambda failure, *_: request.finish(failure)):
         return
     task = task_in(request)

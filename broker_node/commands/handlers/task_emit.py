@@ -20,7 +20,8 @@ from mq9.protocol.labels import REASONING, TEXT, check_label
 from mq9.protocol.replies import OK
 from mq9.protocol.requests import check_utf8, decode, parse_fence
 
-_EARLIER_BYTES: Final = 512  # of the text that the content policy searches again: a finding can begin there
+# of the text that the content policy searches again: a finding can begin there
+_EARLIER_BYTES: Final = 512
 
 
 class TaskEmitRequest(msgspec.Struct):
@@ -99,7 +100,9 @@ def _part(number: int, json: bytes) -> Part:
     if len(json) > TASK_EVENT_BYTES_MAX:
         raise error("PAYLOAD_TOO_LARGE", size=len(json), limit=TASK_EVENT_BYTES_MAX)
     try:
-        json.decode()  # the parser does not check the bytes of a raw value, and one wrong byte would spoil the whole reply
+        # the parser does not check the bytes of a raw value, and one wrong byte would spoil the
+        # whole reply
+        json.decode()
         return Part(number, json, _texts.decode(json).encode() if json.startswith(b'"') else None)
     except (UnicodeDecodeError, msgspec.DecodeError):
         raise error("INVALID_REQUEST", reason=f"part {number} is not UTF-8") from None

@@ -35,7 +35,8 @@ class _Cursor(msgspec.Struct, array_like=True):
     """Where a search continues."""
 
     page: bytes = b""  # `after` for the list of mailboxes
-    begun: dict[str, str] = {}  # by the ids of mailboxes of this page: `after` for their tasks; empty: all are read
+    # by the ids of mailboxes of this page: `after` for their tasks; empty: all are read
+    begun: dict[str, str] = {}
 
 
 _decoder: Final = msgspec.json.Decoder(FindRequest)

@@ -89,7 +89,8 @@ def _head(request: Request, mailbox: Mailbox, task: bytes) -> TaskHead:
     head = request.partition.tasks.store.get_durable(mailbox, task)
     if not mailbox.groups_loaded and head.state is TaskState.WORKING:
         head = copy(head)  # the next line can change the task
-        request.partition.groups.load(mailbox)  # after a restart, this lets the lease of the worker end
+        # after a restart, this lets the lease of the worker end
+        request.partition.groups.load(mailbox)
     return head
 
 
@@ -123,9 +124,11 @@ def _reply(request: Request, mailbox: Mailbox, task: bytes, body: TaskGetRequest
         fields |= _counts(head)
         if not head.has_new_keys:
             fields["shared_keys"] = True
-        elif head.log is not None and head.log.round:  # a worker reads the round, which its keys contain, only if there are steps
+        elif head.log is not None and head.log.round:
+            # a worker reads the round, which its keys contain, only if there are steps
             fields.setdefault("steps", 1)
-    store.get_durable(mailbox, task)  # it can be evicted while this scan waits, and must not seem to have no result
+    # it can be evicted while this scan waits, and must not seem to have no result
+    store.get_durable(mailbox, task)
     _respond(request, mailbox, task, fields, is_read=not (body.why or body.details))
 
 
@@ -185,7 +188,8 @@ def _details(request: Request, mailbox: Mailbox, task: Task) -> dict[str, Any]:
         fields.update(cleanup=head.cleanup.decode(), cleanup_of=head.cleanup_of.decode())
     if is_receiver and head.letter is not None:
         fields["dead_letter"] = {"mail_address": head.letter.address.decode("utf-8", "replace"), "msg_id": head.letter.msg_id}
-    if head.opening.ancestors and request.author is not None:  # the id of the parent permits reading it
+    # the id of the parent permits reading it
+    if head.opening.ancestors and request.author is not None:
         address, parent = head.opening.ancestors[-1]
         if request.broker.access.refusal(request.author, [Need("receive", address)]) is None:
             fields["parent"] = {"mail_address": address.decode("utf-8", "replace"), "task": parent.decode()}
@@ -196,7 +200,8 @@ def _respond(request: Request, mailbox: Mailbox, task: bytes, fields: dict[str, 
     """Reply with these fields and the result. `is_read`: for its caller, and not for somebody who inspects the task."""
     if (result := TaskStore.read_json(mailbox, task, TaskRow.RESULT)) is not None:
         fields["result"] = result
-    is_lookup = not request.argument.endswith(task)  # by msg_id: the caller reads the result with its next request
+    # by msg_id: the caller reads the result with its next request
+    is_lookup = not request.argument.endswith(task)
     if is_read and not is_lookup and fields["state"] is TaskState.COMPLETED and _can_store(request.partition, mailbox):
         request.partition.tasks.store.mark_read(mailbox, task)
     request.respond(success(**fields))

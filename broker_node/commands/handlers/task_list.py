@@ -85,7 +85,8 @@ def _preview(partition: Partition, mailbox: Mailbox, task: Task) -> str:
         return ""
     payload = first.message.payload
     try:
-        text, used = codecs.utf_8_decode(payload[: 4 * INPUT_PREVIEW_CHARS])  # without an incomplete last character
+        # without an incomplete last character
+        text, used = codecs.utf_8_decode(payload[: 4 * INPUT_PREVIEW_CHARS])
     except UnicodeDecodeError:
         return ""
     line = " ".join(text.split())

@@ -37,7 +37,8 @@ class TaskRetryRequest(msgspec.Struct):
     """TASK.RETRY."""
 
     if_generation: int | None = None
-    from_step: str | Annotated[int, msgspec.Meta(ge=1, le=1 << 53)] | None = None  # a name, or a number
+    # a name, or a number
+    from_step: str | Annotated[int, msgspec.Meta(ge=1, le=1 << 53)] | None = None
 
 
 class _Start(NamedTuple):
@@ -94,7 +95,8 @@ def _commit(request: Request, task: bytes, body: TaskRetryRequest, start: _Start
     change = partial(_stage, request, mailbox, task, body, start)
     done = partial(reply_with_state, request, mailbox, task, [])
     key = request.request_id()
-    request_id = key and b"%b\n%b" % (key, task)  # a caller can use one key for several tasks and actions
+    # a caller can use one key for several tasks and actions
+    request_id = key and b"%b\n%b" % (key, task)
     commit = partial(partition.sends.commit_with, mailbox, (), request_id, change, done)
     partition.run_when_visible(mailbox, commit, request.fail)
 
@@ -149,11 +151,12 @@ def _stage(request: Request, mailbox: Mailbox, task_id: bytes, body: TaskRetryRe
     offer = Offer(
         _ORIGIN, mailbox, mailbox.address, old.header, old.reply, old.payload, author=request.author, options=options,
         is_owner=bool(request.owner_hash), link=link, files=tasks.store.files(mailbox, task, ObjectRow.FILE),
-    )  # fmt: skip
+    )
     writer.accept(mailbox, admit(writer.mailboxes, offer))
     if link is not None:
         objects.attach(mailbox, message_link_key(mailbox.id, mailbox.last_id), objects.hold(mailbox, link))
-    if dropped and request.partition.feature_level >= STEPS:  # without steps, it still needs new keys and subtasks
+    # without steps, it still needs new keys and subtasks
+    if dropped and request.partition.feature_level >= STEPS:
         drop_steps(mailbox, task.head.ensure_log(), dropped, request.partition.clock.wall_ms())
         task.head.has_new_keys = True
     task.head.retire_cleanup()

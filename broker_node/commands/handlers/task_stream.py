@@ -47,7 +47,8 @@ class Cursor(NamedTuple):
     attempt: int = 0
     number: int = 0
     question: int = 0  # the number of the last question that it has got
-    first: int = 1  # its parts begin with this number, because the worker has withdrawn the earlier ones
+    # its parts begin with this number, because the worker has withdrawn the earlier ones
+    first: int = 1
 
     def __str__(self) -> str:
         if self.first > 1:
@@ -93,7 +94,8 @@ class _Reader:
         partition = self.request.partition
         head = self._head()
         if head is not None and head.state is TaskState.WORKING:
-            partition.groups.find(self.mailbox, head.group or "")  # after a restart, this lets the lease of the worker end
+            # after a restart, this lets the lease of the worker end
+            partition.groups.find(self.mailbox, head.group or "")
         watch = TaskWatch(self.mailbox, self.task, 0, self.request, self._on_news, self._has_news, is_for_parts=True)
         partition.tasks.watches.wait(watch, wait_ms)
 

@@ -68,7 +68,8 @@ def handle(request: Request) -> None:
     item = replace(item, headers={**headers, "mq9-task": "new"})
     if not is_routed:
         call.start([item])
-    elif (earlier := latest_node(mailbox, parent.id, node)) is not None:  # it runs again, where it has its steps
+    elif (earlier := latest_node(mailbox, parent.id, node)) is not None:
+        # it runs again, where it has its steps
         call.start([addressed(request, item, earlier.address.decode())])
     else:
         call.router.route([item], call.start)

@@ -106,7 +106,8 @@ def _reply(request: Request, mailbox: Mailbox, group: bytes, head: GroupHead, pa
     request.partition.check_open()
     groups, until = request.partition.tasks.groups, page.after + min(page.limit, page.ends_behind(head))
     ends = groups.read_ends(mailbox, group, page.after, until)
-    if len(ends) < until - page.after:  # it has expired, or its mailbox was removed, while the request waited
+    # it has expired, or its mailbox was removed, while the request waited
+    if len(ends) < until - page.after:
         raise error("TASK_NOT_FOUND", task="group " + group.decode())
     has_ended = head.has_ended
     if head.reruns and ends:

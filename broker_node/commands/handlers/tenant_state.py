@@ -44,7 +44,8 @@ def handle(request: Request) -> None:
     policy = request.broker.access.policy
     if request.owner_hash is not None or policy is None:  # no grant permits the request
         raise error("FORBIDDEN", reason="tenants need access control; docs/run/access.md explains how to turn it on")
-    if request.broker.feature_level < TENANT_STATE:  # as the older brokers of this cluster would reply
+    # as the older brokers of this cluster would reply
+    if request.broker.feature_level < TENANT_STATE:
         raise error("UNKNOWN_COMMAND", subject=request.subject.decode())
     body = decode(_decoder, request.payload)
     if check_name(body.name) not in policy.tenants and body.remove:
@@ -105,7 +106,8 @@ class _Search:
         """Those that are registered, and the names of stopped ones."""
         registry, prefix = self._request.broker.registry, self._owner.prefix
         for agent in list(registry.table.with_prefix(prefix)):
-            is_held = agent.is_stopped and registry.held.get(agent.key) is not None  # its card goes with its name
+            # its card goes with its name
+            is_held = agent.is_stopped and registry.held.get(agent.key) is not None
             is_live = self._is_here(agent.name) and not (agent.gone or agent.is_unregistering or is_held)
             yield Owned("agents", partial(self._unregister, agent.name)) if is_live else None
         for hold in [each for each in registry.held if each.name.startswith(prefix)]:

@@ -11,7 +11,8 @@ from mq9.protocol.replies import OK
 def handle(request: Request) -> None:
     """Reply: `{error}`, also if no such request waits. So the reply says nothing about the mailbox."""
     mailbox = request.partition.mailboxes.active.get(request.argument)
-    if mailbox is not None and mailbox.staged.tasks:  # the other request may begin its wait only after this commit
+    # the other request may begin its wait only after this commit
+    if mailbox is not None and mailbox.staged.tasks:
         request.partition.run_after_commit(mailbox, partial(_end, request), request.fail)
     else:
         _end(request)

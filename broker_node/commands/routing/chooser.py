@@ -122,7 +122,8 @@ class Chooser:
         fit = self._fit = self._fit or await self._survey()
         ranked = sorted(filter(self._is_usable, fit.fitting), key=lambda each: self._rank(each, fit))
         shown = {each.name: self._shown(each) for each in (*ranked, *fit.candidates)}
-        self._observation.choose(ranked[0].mailbox if ranked else "")  # before the next wait, so that other requests see it
+        # before the next wait, so that other requests see it
+        self._observation.choose(ranked[0].mailbox if ranked else "")
         repeated = next((each for each in fit.fitting if self._load(each).has_id), None)
         kept = await self._agent_of_conversation(fit, ranked) if self._conversation and repeated is None else None
         chosen = repeated or kept or next(iter(ranked), None)

@@ -19,7 +19,8 @@ from mq9.protocol.requests import SendItem
 from mq9.protocol.routing import CAPABILITY, FILTER, ROUTE_ID
 
 CHOICE: Final = "mq9-route-choice"  # from the broker that has chosen to the leader of the mailbox
-TENANT: Final = "mq9-route-tenant"  # in an item of `sends`: its leader does not know the tenant of the connection
+# in an item of `sends`: its leader does not know the tenant of the connection
+TENANT: Final = "mq9-route-tenant"
 NOT_STORED: Final = (FILTER, ROUTE_ID, CHOICE, TENANT)
 
 

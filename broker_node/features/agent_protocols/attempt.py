@@ -19,7 +19,8 @@ from mq9.protocol.task_states import ENDED
 if TYPE_CHECKING:
     from broker_node.features.agent_protocols.worker import Worker
 
-GROUP: Final = "default"  # as in the clients, so that an agent that moves to mq9 continues where it was
+# as in the clients, so that an agent that moves to mq9 continues where it was
+GROUP: Final = "default"
 LEASE_MS: Final = 15_000
 WAIT_MS: Final = 60_000
 _PART_CHARS: Final = 10_000  # fits into a part of live output also if JSON needs six bytes for each
@@ -51,7 +52,8 @@ class Attempt(Proxy):
         self.task: str = message.get("task", "")  # a secret; empty for a plain message
         self.text = _text_of(message)  # the input of the task
         self.headers = _headers_of(message)
-        self.answers: list[tuple[str, str]] = []  # the questions so far, also of earlier attempts, with their answers
+        # the questions so far, also of earlier attempts, with their answers
+        self.answers: list[tuple[str, str]] = []
         self.fence: str = message["fence"]  # empty while a question is open
         self.is_canceled = False
         self.is_answered = False  # the answer waits in the mailbox
@@ -87,7 +89,8 @@ class Attempt(Proxy):
         del self.answers[index:]
         self._holder = self._holder or self.listen(ignore_result).decode()
         snapshot = _Snapshot(self.text, self.answers, question, self._holder)
-        fence, self.fence, self._is_asking = self.fence, "", True  # the answer can overtake the reply
+        # the answer can overtake the reply
+        fence, self.fence, self._is_asking = self.fence, "", True
         try:
             self._generation = (await self._update(fence=fence, state=state, event=question, snapshot=snapshot))["generation"]
         except Mq9Error:
@@ -144,7 +147,8 @@ class Attempt(Proxy):
     async def _load(self) -> bool:
         """False: the message is an answer for which another instance of the agent waits."""
         task = await self.call(f"TASK.GET.{self._path}", {"fence": self.fence, "limit": 1})
-        with suppress(msgspec.ValidationError):  # there is no snapshot, or another kind of worker has written it
+        # there is no snapshot, or another kind of worker has written it
+        with suppress(msgspec.ValidationError):
             saved = msgspec.convert(task.get("snapshot"), _Snapshot)
             if self.broker.core.has_subscribers(saved.holder.encode()):
                 return False

@@ -108,6 +108,7 @@ def port_of(broker: Broker, agent: Agent) -> Port:
     """For one publication about an agent, with the rights that the access document gives its user now."""
     port = Port(broker, PROTOCOL)
     if agent.account:  # the operator has none
-        port.access = broker.access.access_of_author(Author(agent.account, frozenset(), "::"))  # in no named network
+        # in no named network
+        port.access = broker.access.access_of_author(Author(agent.account, frozenset(), "::"))
         port.account = Principal(agent.account)
     return port

@@ -45,7 +45,8 @@ Steps = Coroutine[Any, None, None]
 
 PROTOCOL: Final = "agents"
 _TRIES_MAX: Final = 30  # one each second: longer than the election of a leader
-_ids: Final = itertools.count(1 << 46)  # above those of connections, and below those of other clusters and brokers
+# above those of connections, and below those of other clusters and brokers
+_ids: Final = itertools.count(1 << 46)
 
 
 class Queue(Generic[T]):

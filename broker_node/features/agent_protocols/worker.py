@@ -135,7 +135,8 @@ class Worker(Proxy, ABC):
             if earlier.take_answer(message):
                 return
             earlier.close()
-        if self._is_full():  # the agent may do nothing else until it has an answer that is behind this message
+        # the agent may do nothing else until it has an answer that is behind this message
+        if self._is_full():
             self.release(message, _SKIP_S)
             return
         try:

@@ -82,7 +82,8 @@ class Dialer:
 
     async def run(self) -> None:
         """Keep a link open, until the task is cancelled."""
-        pause_s, first = _FIRST_PAUSE_S, random.randrange(len(self._endpoints))  # only distributes the links
+        # only distributes the links
+        pause_s, first = _FIRST_PAUSE_S, random.randrange(len(self._endpoints))
         for endpoint in cycle(self._endpoints[first:] + self._endpoints[:first]):
             if self._federation.is_closed:
                 return
@@ -127,7 +128,8 @@ class Dialer:
         except TimeoutError:
             if not may_be_tls_first:
                 raise
-            connection.writer.transport.abort()  # clear text that has just arrived must not count as a part of TLS
+            # clear text that has just arrived must not count as a part of TLS
+            connection.writer.transport.abort()
             return await self._greet_in_tls(endpoint, connection)
         return reader
 
@@ -139,7 +141,8 @@ class Dialer:
         except ssl.SSLError as failure:
             if not is_clear_text(failure):
                 raise
-            return await self._greet(endpoint, connection, may_be_tls_first=False)  # the peer was only slow
+            # the peer was only slow
+            return await self._greet(endpoint, connection, may_be_tls_first=False)
         connection.greeting = await _first_line(reader)
         return reader
 
@@ -214,7 +217,8 @@ class _Connection:
         self.greeting = b""
         self.link: Link | None = None
         self.chunk_bytes = PEER_CHUNK_BYTES
-        self.inbox = b"_INBOX." + secrets.token_hex(16).encode()  # a client of the peer that knew it could write into the link
+        # a client of the peer that knew it could write into the link
+        self.inbox = b"_INBOX." + secrets.token_hex(16).encode()
 
     def on_frame(self, frame: replies.ServerFrame) -> None:
         """Raises `_Refusal` if the connection must end."""

@@ -51,7 +51,8 @@ class _Where(msgspec.Struct):
 
 
 class _FromPeer(msgspec.Struct):
-    within: tuple[Rule, ...] | None = None  # what the client of the peer may find. visitor.py always sets it
+    # what the client of the peer may find. visitor.py always sets it
+    within: tuple[Rule, ...] | None = None
 
 
 class _Agent(msgspec.Struct):
@@ -92,7 +93,8 @@ def _reply_to_peer(request: Request, rules: tuple[Rule, ...]) -> None:
     access = request.client.access
     visibility = only_recipients(visibility_of(access), access)
     wildcards = sum(len(each.prefixes) + len(each.starred) for rule in rules for each in (rule.may, rule.never))
-    is_within = len(rules) <= 2 and wildcards <= PEER_PATTERNS_MAX  # one rule for names, and one for mailboxes
+    # one rule for names, and one for mailboxes
+    is_within = len(rules) <= 2 and wildcards <= PEER_PATTERNS_MAX
 
     def on_found(failure: Mq9Error | None, reply: bytes) -> None:
         request.finish(failure, reply[:-1] + b',"within":true}' if is_within else reply)
@@ -111,7 +113,8 @@ class _Search:
         self._params = parse_discover(request.payload, visibility_of(request.client.access))
         if self._params.depth > DISCOVER_LIMIT_MAX:
             raise error("INVALID_REQUEST", reason=f"with `clusters`, pages contain the first {DISCOVER_LIMIT_MAX} agents")
-        self._waiting = set(() if self._params.owner else peers)  # an owner is a user of this cluster
+        # an owner is a user of this cluster
+        self._waiting = set(() if self._params.owner else peers)
         visibility, access = self._params.visibility, request.client.access
         self._visibilities = {
             peer: only_recipients(visibility, access, GRANT_PREFIX + peer.name.encode()) for peer in self._waiting
@@ -184,7 +187,8 @@ class _Search:
             return None
         if not self._params.visibility.includes(agent.name, agent.mailbox):
             return None
-        signer = self._request.broker.access.signer_of_item(fields, peer.name)  # the peer trusts other keys
+        # the peer trusts other keys
+        signer = self._request.broker.access.signer_of_item(fields, peer.name)
         if self._params.verified and not signer:
             return None
         return {

@@ -51,7 +51,8 @@ class FederationExtension(ClusterExtension, ServerExtension):
     """Passes the events of the broker to its `Federation`, if it has one."""
 
     commands: ClassVar = {
-        (b"PEER", b"HELLO"): Command(peer_hello.handle, Scope.BROKER, None),  # only the users that --peers names
+        # only the users that --peers names
+        (b"PEER", b"HELLO"): Command(peer_hello.handle, Scope.BROKER, None),
         (b"PEER", b"DATA"): Command(peer_data.handle, Scope.BROKER, None),
         (b"PEER", b"STATUS"): Command(peer_status.handle, Scope.BROKER, Permission.RECEIVE, b"$peers", Repeat.ALWAYS),
     }

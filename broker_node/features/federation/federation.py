@@ -82,7 +82,8 @@ class Federation:
             for name, setting in self.settings.items()
         }
         self._broker = broker
-        self._former: dict[str, Peer] = {}  # clusters that have messages in the outbox, and are not in --peers any more
+        # clusters that have messages in the outbox, and are not in --peers any more
+        self._former: dict[str, Peer] = {}
         self._commands = RemoteCommands(broker.commands, names, self.peers)
         self._inboxes: dict[Partition, Inbox] = {}
         self._accepted: dict[int, tuple[str, Link]] = {}  # by client
@@ -208,7 +209,8 @@ class Federation:
             raise error(
                 "FORBIDDEN", reason=f"the cluster {own} has no users: each of its peers must be one, see docs/run/federation.md"
             )
-        if user != hello.name or client.actor.method == "token":  # the issuer of access tokens does not choose the peers
+        # the issuer of access tokens does not choose the peers
+        if user != hello.name or client.actor.method == "token":
             raise error("FORBIDDEN", reason=f"the key must be that of the user {one_line(hello.name)}, not of {user}")
         if user not in self.peers:
             raise error("FORBIDDEN", reason=f"the cluster {own} does not have {user} in --peers")

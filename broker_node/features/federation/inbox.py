@@ -71,7 +71,8 @@ class Inbox:
         self.broker = broker
         self.partition = partition
         self.names = names
-        self.active: set[bytes] = set()  # marks whose batch is being stored; the store has the valid value of all others
+        # marks whose batch is being stored; the store has the valid value of all others
+        self.active: set[bytes] = set()
         self._peers = {digest(name.encode()): peer for name, peer in peers.items()}
         self._sizes: Counter[bytes] = Counter()  # of the marks, by the digest of their peer
         self._sweep(self._delete_old())
@@ -169,10 +170,12 @@ class _Arrival:
         self._staged = 0  # the last number in a staged mark
         self._stored = 0  # messages since then
         self._obstacle = ""
-        self._missing: Mq9Error | None = None  # the search for the mailbox asks all brokers, so it is done once
+        # the search for the mailbox asks all brokers, so it is done once
+        self._missing: Mq9Error | None = None
         self._failure: Mq9Error | None = None  # of a commit
         self._steps: _Steps
-        self._results: list[Mq9Error | None] | None = None  # while `_resume` runs: of the step that has ended at once
+        # while `_resume` runs: of the step that has ended at once
+        self._results: list[Mq9Error | None] | None = None
 
     def begin(self, batch: MessageBatch) -> None:
         self._steps = self._store_all(batch)
@@ -267,7 +270,8 @@ class _Arrival:
             self._mark.refusals[letter.number] = describe(failure)
             if event is not None:
                 event.result = failure.code
-        if audit is not None and event is not None and (event.result or event.detail):  # a stored message has the event TRANSFER
+        # a stored message has the event TRANSFER
+        if audit is not None and event is not None and (event.result or event.detail):
             audit.add(event, self.partition)
 
     def _store(self, letter: Letter) -> _Steps:

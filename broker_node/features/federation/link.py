@@ -58,7 +58,8 @@ class Link:
         self._on_closed = on_closed
         self._buffer = bytearray()
         self._last_id = 0
-        self._waiting: dict[int, tuple[float, Answered]] = {}  # own calls with their deadlines, oldest first
+        # own calls with their deadlines, oldest first
+        self._waiting: dict[int, tuple[float, Answered]] = {}
         self._serving_bytes = 0  # of the calls of the peer that have no answer yet
 
     def call(self, call: Call, done: Answered) -> None:

@@ -104,11 +104,13 @@ class Outbox:
         self.partition = partition
         self.backend = partition.durable
         self.queues: dict[bytes, _Queue] = {}  # by key
-        self.former: dict[bytes, set[bytes]] = {}  # by the key of a queue for new messages: those of its former queues
+        # by the key of a queue for new messages: those of its former queues
+        self.former: dict[bytes, set[bytes]] = {}
         self.begin_stream = random_stream
         self._names = names
         self._find_peer = find_peer
-        self._streams: dict[int | None, int] = {}  # by slot, because two slots can have a queue for the same address
+        # by slot, because two slots can have a queue for the same address
+        self._streams: dict[int | None, int] = {}
         self._last = 0  # number of the newest message in any queue
         self._loaded: set[int | None] = set()  # slots; None: all of a single broker
         self._load_slots(self.backend.shard or (None,))
@@ -167,7 +169,9 @@ class Outbox:
             Table.PEER, prefix + pack_u64(after + 1), prefix + pack_u64(until + 1), limit, PARCEL_BYTES
         )
         if len(rows) > 1 and len(rows[-1][1]) > PARCEL_BYTES:
-            rows.pop()  # a large message travels alone, so that no request between brokers is larger than that of a client
+            # a large message travels alone, so that no request between brokers is larger than that
+            # of a client
+            rows.pop()
         found = []
         for key, value in rows:
             try:
@@ -217,7 +221,8 @@ class Outbox:
         address, header = transfer.address, leaving_header(self._names, transfer.header)
         if transfer.tags and not has(header, "mq9-tags"):
             header = with_lines(header, b"mq9-tags: %b\r\n" % transfer.tags)
-        has_users = self.partition.mailboxes.access.has_grants()  # without them, an account is an IP address
+        # without them, an account is an IP address
+        has_users = self.partition.mailboxes.access.has_grants()
         sender = transfer.account if has_users and transfer.account else ANONYMOUS.principal.name
         now_ms = self.partition.clock.wall_ms()
         expires_ms = now_ms + transfer.delay_ms + transfer.ttl_ms if transfer.ttl_ms else 0
@@ -385,7 +390,8 @@ class _Queue:
 
     def _retry(self, obstacle: str) -> None:
         self._failures += 1
-        shown = obstacle.partition(":")[0] if obstacle.startswith("MAILBOX_") else obstacle  # this text names the mailbox
+        # this text names the mailbox
+        shown = obstacle.partition(":")[0] if obstacle.startswith("MAILBOX_") else obstacle
         self.obstacle = f"a mailbox waits: {shown}"
         self.wake(pause_after(self._failures, 1.0, PEER_RETRY_S_MAX))
 
@@ -494,7 +500,8 @@ class _Queue:
 
         def on_created(failure: Mq9Error | None) -> None:
             if failure is None and not self._is_closed:
-                transfers.check(source, refused, stage)  # a full mailbox would accept dead letters without a limit
+                # a full mailbox would accept dead letters without a limit
+                transfers.check(source, refused, stage)
             else:
                 stage(failure)
 

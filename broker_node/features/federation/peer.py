@@ -93,7 +93,8 @@ class Peer:
     def call(self, call: Call, done: Answered, *, may_relay: bool = True) -> None:
         """`done` gets UNAVAILABLE if there is no way to the peer."""
         if self.links:
-            max(self.links, key=attrgetter("heard_s")).call(call, done)  # another one may be broken, and not closed yet
+            # another one may be broken, and not closed yet
+            max(self.links, key=attrgetter("heard_s")).call(call, done)
         elif self.relay is not None and may_relay:
             self.relay(call, done)
         else:

@@ -36,7 +36,8 @@ from mq9.limits import SLOTS
 
 _START: Final = struct.Struct(">HB")
 _DIGEST_BYTES: Final = 16
-_STAND_IN: Final = 1 << (SEQUENCE_BITS - 2)  # the first sequence that neither durable mailboxes nor those in memory reach
+# the first sequence that neither durable mailboxes nor those in memory reach
+_STAND_IN: Final = 1 << (SEQUENCE_BITS - 2)
 
 
 class Kind(IntEnum):

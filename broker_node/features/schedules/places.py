@@ -26,7 +26,8 @@ class OwnTimers:
 
     def __init__(self, places: Shares, heap: TimerHeap) -> None:
         self._places, self._heap = places, heap
-        self._timers: dict[tuple[int, bytes], tuple[str, Timer]] = {}  # by mailbox id and name, with the account
+        # by mailbox id and name, with the account
+        self._timers: dict[tuple[int, bytes], tuple[str, Timer]] = {}
 
     def start(self, mailbox_id: int, name: bytes, account: str, deadline_s: float, run: Callable[[], int]) -> None:
         """Give a timer to a schedule that has none, if its user has one left."""

@@ -65,7 +65,7 @@ def describe(name: bytes, schedule: Schedule, clock: Clock) -> dict[str, object]
         "name": name.decode(), "cron": schedule.text, "every": _seconds(times.every_ms), "at": _seconds(times.at_ms),
         "timezone": times.zone, "missed": schedule.missed, "paused": schedule.is_paused, "next_ms": next_ms(schedule, clock),
         "last_ms": schedule.last_ms, "runs": schedule.runs, "problem": problem,
-    }  # fmt: skip
+    }
 
 
 def _seconds(time_ms: int) -> float:

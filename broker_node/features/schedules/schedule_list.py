@@ -15,7 +15,9 @@ from mq9.protocol.replies import success
 from mq9.protocol.requests import bounded, decode
 
 _PAGE_DEFAULT: Final = 100
-_PAGE_MAX: Final = 250  # with the longest names, expressions and problems, the reply is smaller than the default maximum payload
+# with the longest names, expressions and problems, the reply is smaller than the default maximum
+# payload
+_PAGE_MAX: Final = 250
 
 
 class ListRequest(msgspec.Struct):

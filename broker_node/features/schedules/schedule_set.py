@@ -113,7 +113,8 @@ def _parse_times(body: SetRequest, clock: Clock) -> Times:
         return Times(every_ms=milliseconds(body.every), zone=zone)
     if (body.at or 0) < _EARLIEST_AT_S:
         raise error("INVALID_REQUEST", reason="at is a time in seconds since 1970, and not a duration")
-    at_ms = milliseconds_since((body.at or 0) + 0.0001)  # a decimal fraction may be a little too small as a float
+    # a decimal fraction may be a little too small as a float
+    at_ms = milliseconds_since((body.at or 0) + 0.0001)
     if at_ms > clock.real_ms() + SCHEDULE_AHEAD_S_MAX * 1000:
         raise error("INVALID_REQUEST", reason=f"at is more than {SCHEDULE_AHEAD_S_MAX} seconds in the future")
     return Times(at_ms=at_ms, zone=zone)

@@ -66,13 +66,17 @@ log = logging.getLogger("mq9.schedules")
 _LATE_MS: Final = SCHEDULE_LATE_S * 1000
 _RETRY_MS: Final = 1000
 _OVERTAKE_MS: Final = 250  # a schedule with a timer of its own waits so long for its round
-_WAIT_MS_MAX: Final = 1000  # the timer uses the monotonic clock, and somebody may correct the other clocks meanwhile
+# the timer uses the monotonic clock, and somebody may correct the other clocks meanwhile
+_WAIT_MS_MAX: Final = 1000
 _ENTRIES_PER_QUEUE: Final = 64  # in one round
 _ROUND_BYTES_MAX: Final = 4 * 1024 * 1024  # no further run is staged before the commit
-_BURST_BYTES: Final = 4096  # a run counts as so many bytes more than its message, so a round has at most 1,024 runs
+# a run counts as so many bytes more than its message, so a round has at most 1,024 runs
+_BURST_BYTES: Final = 4096
 _ROWS_PER_RUN: Final = 25  # a scan reads this many rows in the time of one run
-_LISTED: Final = 10  # for each mailbox in MAILBOX.LS, whose page then has as many as one of SCHEDULE.LIST
-_FIRST_OWNER: Final = -(1 << 20)  # of the scans; neither connections nor the reclaimer have these ids
+# for each mailbox in MAILBOX.LS, whose page then has as many as one of SCHEDULE.LIST
+_LISTED: Final = 10
+# of the scans; neither connections nor the reclaimer have these ids
+_FIRST_OWNER: Final = -(1 << 20)
 
 RUNS: Final = Activity("schedule")
 # SCHEDULE.SET has decided about the options.
@@ -93,13 +97,15 @@ class Schedules(PartitionPart):
         shard = self._mailboxes.durable.shard
         self._owner = _FIRST_OWNER - (shard.start if shard else 0)
         self._correction_owner = self._owner + _FIRST_OWNER  # rounds do not wait for its scans
-        self._earliest: dict[Queue, int] = {}  # no entry of the queue is earlier. Empty queues are missing
+        # no entry of the queue is earlier. Empty queues are missing
+        self._earliest: dict[Queue, int] = {}
         self._timer: Timer | None = None
         self._timer_s = 0.0
         self._is_running = False  # a round has begun, and is not durable yet
         self._is_closed = False
         self._last_failure = ""
-        self._checked_ms = self._clock.real_ms()  # the latest real time since the last search for wrong times
+        # the latest real time since the last search for wrong times
+        self._checked_ms = self._clock.real_ms()
         try:
             for queue in (*stored_queues(self._mailboxes.durable), *stored_queues(self._mailboxes.memory)):
                 self._read_earliest(queue)
@@ -139,7 +145,8 @@ class Schedules(PartitionPart):
         if old is None or old.account != wanted.account:
             self._check_places(mailbox, wanted.account, is_new=old is None)
         new = replace(old or wanted, text=wanted.text, missed=wanted.missed, account=wanted.account)
-        if self._mailboxes.stops.reason(RUNS, mailbox.address, name.decode()):  # the new author has the rights
+        # the new author has the rights
+        if self._mailboxes.stops.reason(RUNS, mailbox.address, name.decode()):
             new = replace(new, retry_ms=0, problem="")
         if old is None or old.times != times:
             new = replace(new, times=times, next_ms=0, retry_ms=0, late_runs=0, left_ms=0, problem="")
@@ -407,7 +414,8 @@ class Schedules(PartitionPart):
 
     def _send(self, mailbox: Mailbox, name: bytes, message: ScheduledMessage, due_ms: int, done: ReplyDone) -> None:
         header = message.header
-        if mailbox.definition.hold_key and not value(header, "mq9-fair-key"):  # without a key, its runs would overlap
+        # without a key, its runs would overlap
+        if mailbox.definition.hold_key and not value(header, "mq9-fair-key"):
             header = with_lines(header, b"mq9-fair-key: %b\r\n" % name)
         offer = Offer(RUN, mailbox, mailbox.address, header=header, reply=b"", payload=message.payload, author=message.author)
         offer.is_owner = message.is_owner

@@ -86,14 +86,17 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
     text: str = ""  # the cron expression as the client wrote it
     missed: Missed = "once"
     is_paused: bool = False
-    next_ms: int = 0  # the earliest time that has not run and was not skipped, on the clock of `times`; 0: none
+    # the earliest time that has not run and was not skipped, on the clock of `times`; 0: none
+    next_ms: int = 0
     retry_ms: int = 0  # when to try this time again, on the same clock; 0: no run has failed
     last_ms: int = 0  # mq9-due of the latest message: a real time
     runs: int = 0
     late_runs: int = 0  # since `next_ms` was last in the future
     problem: str = ""
-    account: str = ""  # whose share it takes; empty: the operator, or an earlier release, has set it
-    left_ms: int = 0  # the times up to this one had run when the clock was set back far: see corrections.py
+    # whose share it takes; empty: the operator, or an earlier release, has set it
+    account: str = ""
+    # the times up to this one had run when the clock was set back far: see corrections.py
+    left_ms: int = 0
 
     @property
     def wake_ms(self) -> int:
@@ -201,7 +204,8 @@ class ScheduleStore:
         self._counted: dict[bytes, int] = {}  # by the key of an account: what `places` contains
         self._sums: dict[str, int] = {}  # the same by account
         self._is_closed = False
-        self._staged: dict[bytes, list[bytes | None]] = {}  # by key: the values whose commit has not returned, the oldest first
+        # by key: the values whose commit has not returned, the oldest first
+        self._staged: dict[bytes, list[bytes | None]] = {}
 
     def find(self, mailbox: Mailbox, name: bytes) -> Schedule | None:
         """The schedule with its staged changes."""

@@ -15,7 +15,8 @@ from mq9.shares import Shares
 if TYPE_CHECKING:
     from mq9.http_post import Outcome
 
-_BEGUN_PER_TURN: Final = 4  # each examines all groups of its mailbox again, and thousands may not be needed any more
+# each examines all groups of its mailbox again, and thousands may not be needed any more
+_BEGUN_PER_TURN: Final = 4
 
 
 class Call(NamedTuple):

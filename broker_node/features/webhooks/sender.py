@@ -41,7 +41,8 @@ class HttpSender:
     def _run(self) -> None:
         loop = self._loop
         assert loop is not None
-        with asyncio.Runner(loop_factory=lambda: loop) as runner:  # at the end, it cancels the requests
+        # at the end, it cancels the requests
+        with asyncio.Runner(loop_factory=lambda: loop) as runner:
             runner.run(self._closing.wait())
 
     def _begin(self, call: Call) -> None:

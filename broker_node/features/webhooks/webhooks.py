@@ -58,13 +58,16 @@ log = logging.getLogger("mq9.webhooks")
 
 CALLS: Final = Activity("webhook")
 EVENT_TYPE: Final = "mailbox.work_waiting"
-SETTLE_S: Final = 0.1  # from a commit to the examination: the messages of this time cause one call, or a worker takes them
+# from a commit to the examination: the messages of this time cause one call, or a worker takes them
+SETTLE_S: Final = 0.1
 OBSERVE_S: Final = 1.0  # between the examinations of a mailbox whose workers are busy
-_EXAMINE_S: Final = 0.001  # the pauses are at least so long for each group or observed mailbox, which limits the work
+# the pauses are at least so long for each group or observed mailbox, which limits the work
+_EXAMINE_S: Final = 0.001
 _EXAMINE_WORK: Final = 10  # an examination takes as long as a timer for this many messages
 _LOADED_TOGETHER: Final = 100  # when the partition opens
 _GROUPS_NAMED: Final = 20  # in one call
-_JITTER: Final = 0.1  # a pause is up to this share longer, so that the calls of many mailboxes spread
+# a pause is up to this share longer, so that the calls of many mailboxes spread
+_JITTER: Final = 0.1
 
 
 class Webhook(msgspec.Struct, array_like=True):
@@ -233,7 +236,8 @@ class Webhooks(PartitionPart):
             old = watch.webhook
             webhook.key = webhook.key or old.key
             webhook.calls, webhook.failures, webhook.last_ms = old.calls, old.failures, old.last_ms
-            if old.problem or (old.url, old.key) != (webhook.url, webhook.key):  # otherwise a program repeats it at its start
+            # otherwise a program repeats it at its start
+            if old.problem or (old.url, old.key) != (webhook.url, webhook.key):
                 watch.called_for = watch.event = None
                 watch.earliest_s = min(watch.earliest_s, self._clock.monotonic_s() + WEBHOOK_GAP_S)
             self._forget(mailbox.id)
@@ -358,7 +362,8 @@ class Webhooks(PartitionPart):
         if self._watches.get(watch.mailbox_id) is not watch:
             return
         webhook = watch.webhook
-        if (called.url, called.key) != (webhook.url, webhook.key):  # the outcome says nothing about the new webhook
+        # the outcome says nothing about the new webhook
+        if (called.url, called.key) != (webhook.url, webhook.key):
             watch.is_calling = False
             self._examine_in(watch, WEBHOOK_GAP_S)
             return
@@ -382,6 +387,7 @@ class Webhooks(PartitionPart):
         watch.repeat_s = now_s + watch.pause_s * (1 + _JITTER * secrets.randbelow(1000) / 1000)
         watch.earliest_s = now_s + (max(WEBHOOK_PAUSE_S, retry_after_s) if problem else WEBHOOK_GAP_S)
         self._examine_in(watch, WEBHOOK_GAP_S)
-        if watch.backend.is_writable and not self._mailboxes.storage_failure:  # a failed commit would end leases
+        # a failed commit would end leases
+        if watch.backend.is_writable and not self._mailboxes.storage_failure:
             self._stage(watch)
             watch.backend.commit.then(ignore_result)

@@ -46,8 +46,10 @@ from mq9.protocol.headers import TASK_START, is_for_archive
 
 _LAST_ID: Final = (1 << 63) - 1
 _KEY_BYTES: Final = len(archive_key(0, 0, 0))
-_SPARSE: Final = 4  # if fewer than a quarter of the messages can be archived, all of them stay where they are
-_REST: Final = 9  # the archivers work a tenth of the time, so that other commits rarely wait for theirs
+# if fewer than a quarter of the messages can be archived, all of them stay where they are
+_SPARSE: Final = 4
+# the archivers work a tenth of the time, so that other commits rarely wait for theirs
+_REST: Final = 9
 _PER_TICK_MAX: Final = 256  # mailboxes of a shard that one step examines
 _REMEMBERED_MAX: Final = 100_000  # positions and mailboxes that the archiver remembers
 
@@ -59,7 +61,8 @@ class MailboxWalk:
         self._backend = backend
         self._clock = clock
         self.per_tick = min(ARCHIVES_PER_TICK * backend.width, _PER_TICK_MAX)  # mailboxes
-        self.unused_in: set[int] = set()  # slots in which the walk has passed rows of unused objects
+        # slots in which the walk has passed rows of unused objects
+        self.unused_in: set[int] = set()
         self._position = b""  # empty between two rounds
         self._next_round_s = 0.0
 
@@ -95,19 +98,23 @@ class Archiver:
         self._begun_s = 0.0  # when the archiver began to make the block
         self.backend = mailboxes.durable
         self._block_messages = mailboxes.settings.archive_block
-        self._size_max = mailboxes.settings.max_mailbox_bytes // 4  # in larger mailboxes, messages move at once
+        # in larger mailboxes, messages move at once
+        self._size_max = mailboxes.settings.max_mailbox_bytes // 4
         self._after_ms = mailboxes.settings.archive_after_s * 1000
         self.walk = MailboxWalk(self.backend, mailboxes.clock)
         self._is_busy = False  # a block is being made
         self._new_key = b""  # of this block, until its commit returns
-        self._deleted: set[int] | None = None  # messages that were deleted since the archiver began to make the block
+        # messages that were deleted since the archiver began to make the block
+        self._deleted: set[int] | None = None
         self._blocks_left = 0  # that the mailbox may fill before the others have their turn
         self._seen: dict[int, int] = {}  # mailbox -> its last id when it had no complete block
-        self._passed: dict[tuple[int, int], int] = {}  # (mailbox, tier) -> id up to which messages stay where they are
+        # (mailbox, tier) -> id up to which messages stay where they are
+        self._passed: dict[tuple[int, int], int] = {}
 
     def step(self) -> None:
         """Search a few mailboxes for messages to archive."""
-        if not self.backend.is_writable:  # a block needs space before it frees some; the uploader frees it
+        # a block needs space before it frees some; the uploader frees it
+        if not self.backend.is_writable:
             return
         if self.mailboxes.clock.monotonic_s() < self._pace.next_s:
             return
@@ -127,7 +134,8 @@ class Archiver:
         try:
             key = pack_u64(mailbox_id)
             row = self.backend.store.get(Table.STATE, key)
-            state = unpack_state(key, row) if row is not None else None  # None: the mailbox was removed
+            # None: the mailbox was removed
+            state = unpack_state(key, row) if row is not None else None
             return self._examine_tiers(mailbox_id, state) if state and self._seen.get(mailbox_id) != state.last_id else 1
         except StorageError as failure:  # a later round tries again
             self.mailboxes.events.on_damaged(failure)

@@ -52,7 +52,8 @@ class Uploader:
             if self.is_busy or self.is_closed or not self._objects.is_ready():
                 return
             try:
-                mailbox_id = self.walk.next() or self.walk.next()  # after an upload, the next round begins without a pause
+                # after an upload, the next round begins without a pause
+                mailbox_id = self.walk.next() or self.walk.next()
                 if mailbox_id is None:
                     self._delete_unused()
                     return
@@ -100,7 +101,8 @@ class Uploader:
         mailbox_id, tier, last_id = unpack_message_key(key)
         mailbox = self._mailboxes.by_mailbox_id(self._backend, mailbox_id)
         block = self._archiver.find_block(mailbox, key) if mailbox is not None and not mailbox.is_removed else None
-        if mailbox is None or block is None or not block.ranges:  # its messages were deleted during the upload
+        # its messages were deleted during the upload
+        if mailbox is None or block is None or not block.ranges:
             self._archiver.stage_unused(key, url)
             self._backend.commit.then(ignore_result)
             return
@@ -138,7 +140,9 @@ class Uploader:
         self.is_busy = False
         if not self.is_closed:
             for key, url in keys.items():
-                if url in refused:  # an object lock, or a missing permission: try again later, and do not delay the others
+                # an object lock, or a missing permission: try again later, and do not delay the
+                # others
+                if url in refused:
                     self._archiver.stage_unused(key, url)
             self._forget([key for key, url in keys.items() if url in deleted or url in refused])
 

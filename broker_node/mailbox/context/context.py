@@ -51,9 +51,11 @@ from mq9.protocol.message import StoredMessage
 SELECT: Final = b"$mq9.IN.CONTEXT"  # the subject of a request to the leader of the session
 SUMMARY_KEY: Final = b"summary"
 
-_TEXTS_PER_JOB: Final = 16  # the model needs about 0.1 s for them, and other requests wait meanwhile
+# the model needs about 0.1 s for them, and other requests wait meanwhile
+_TEXTS_PER_JOB: Final = 16
 _TEXT_ROWS: Final = 10  # reading and analysing a text takes as long as reading so many rows
-_NO_CONNECTION: Final = 0  # the owner of the scans: they must end also if the client disconnects, because other messages wait
+# the owner of the scans: they must end also if the client disconnects, because other messages wait
+_NO_CONNECTION: Final = 0
 
 T = TypeVar("T")
 Steps = Generator[int | NotLoaded, None, T]  # a part of a scan, with a result
@@ -63,10 +65,12 @@ class ContextRequest(msgspec.Struct, array_like=True, frozen=True):
     """A SELECT request. Brokers send it as a msgpack array: append fields with defaults."""
 
     session: bytes
-    owner_hash: bytes | None  # of the owner token; None: a grant permits the sender to read the session
+    # of the owner token; None: a grant permits the sender to read the session
+    owner_hash: bytes | None
     text: str  # of the new message
     budget: int  # bytes of the JSON
-    account: str = ""  # the user that sends the message; empty: the one that has created the session
+    # the user that sends the message; empty: the one that has created the session
+    account: str = ""
     actor: Actor | None = None  # for the audit log
 
 
@@ -147,7 +151,8 @@ class Contexts:
     def _begin(self, request: ContextRequest, done: ReplyDone) -> None:
         session = self._mailboxes.lookup(request.session)
         if session is None:
-            done(None, context_json((), 0))  # the check for the copy rejects the message, or creates the mailbox of an agent
+            # the check for the copy rejects the message, or creates the mailbox of an agent
+            done(None, context_json((), 0))
             return
         if request.owner_hash is not None and not session.is_owner(request.owner_hash):
             raise error("FORBIDDEN", reason="mq9-context needs the complete address of the session, with its owner token")

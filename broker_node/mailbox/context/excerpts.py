@@ -19,14 +19,18 @@ from mq9.limits import CONTEXT_EXCERPT_BYTES_MAX, CONTEXT_TEXT_CHARS_MAX
 from mq9.protocol import headers
 from mq9.protocol.headers import has, is_sealed, object_in
 
-LATEST_SHARE: Final = 0.25  # of the budget, for the latest messages: "Change it to the evening one" has no words to search for
+# of the budget, for the latest messages: "Change it to the evening one" has no words to search for
+LATEST_SHARE: Final = 0.25
 FRAME_BYTES: Final = len(b'{"messages":[],"omitted":}') + 19  # with the largest number of messages
 
-_START_BYTES: Final = 6 * CONTEXT_TEXT_CHARS_MAX  # of a payload; in JSON, most characters have at most 6 bytes
+# of a payload; in JSON, most characters have at most 6 bytes
+_START_BYTES: Final = 6 * CONTEXT_TEXT_CHARS_MAX
 _is_sealed_value: Final = re.compile(r'\s*\{\s*"\$sealed"\s*:').match
 _is_object_or_list: Final = re.compile(r'\s*(?:\{\s*"|\[)').match
-_match_string: Final = re.compile(r'\s*"((?:[^"\\\x00-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*)').match  # its end may be missing
-_ESCAPES: Final = re.compile(r"\\\\|(?:\\u(?!00[0-7])[0-9a-fA-F]{4})+")  # of characters that are not ASCII
+# its end may be missing
+_match_string: Final = re.compile(r'\s*"((?:[^"\\\x00-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*)').match
+# of characters that are not ASCII
+_ESCAPES: Final = re.compile(r"\\\\|(?:\\u(?!00[0-7])[0-9a-fA-F]{4})+")
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 
 

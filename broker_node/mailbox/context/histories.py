@@ -64,12 +64,14 @@ class Histories:
     def __init__(self, background: Background, hooks: LoopHooks) -> None:
         self.memory = Shares(CONTEXT_MEMORY_BYTES)
         self.waiting = Shares(CONTEXT_WAITING_BYTES_MAX)  # see session_turns.py
-        self._with_query = Shares(CONTEXT_EMBEDDINGS_MAX)  # jobs for the model that a request waits for
+        # jobs for the model that a request waits for
+        self._with_query = Shares(CONTEXT_EMBEDDINGS_MAX)
         self._without_query = Shares(CONTEXT_EMBEDDINGS_MAX)  # and those in the background
         self._background = background
         self._hooks = hooks
         self._histories: dict[HistoryKey, History] = {}
-        self._order: dict[str, OrderedDict[HistoryKey, None]] = {}  # by account, the least recently used first
+        # by account, the least recently used first
+        self._order: dict[str, OrderedDict[HistoryKey, None]] = {}
 
     @property
     def is_embedding(self) -> bool:

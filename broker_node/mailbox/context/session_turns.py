@@ -18,7 +18,8 @@ from mq9.shares import Shares
 
 _REQUEST_BYTES: Final = 4096  # the objects of a waiting request, and the start of its text
 
-TurnKey = tuple[bytes, str]  # the session, and the user; without access control, all clients are one user
+# the session, and the user; without access control, all clients are one user
+TurnKey = tuple[bytes, str]
 
 
 class Turn(NamedTuple):

@@ -42,7 +42,8 @@ from mq9.protocol.message import Fetched
 CUMULATIVE: Final = "cumulative"
 SINGLE: Final = "single"
 DEAD: Final = "dead"  # the reason in a dead letter
-COMMIT_S: Final = 0.05  # a crash repeats at most the messages that were acknowledged in this time, without a reply
+# a crash repeats at most the messages that were acknowledged in this time, without a reply
+COMMIT_S: Final = 0.05
 _RETRY_S: Final = 1.0
 _lease: Final = attrgetter("lease")
 
@@ -73,7 +74,8 @@ class Ack(NamedTuple):
     owner: ConnectionId = 0  # the connection that continues the lease
     lease_ms: int = 0
     is_nack: bool = False  # no pause, unless the message or the mailbox defines one
-    has_time: bool = False  # the client has named the time of the next delivery, which must survive a restart
+    # the client has named the time of the next delivery, which must survive a restart
+    has_time: bool = False
 
 
 @holds(for_requests="_uncommitted")
@@ -83,7 +85,8 @@ class AckProcessor:
     def __init__(self, mailboxes: Mailboxes, fetcher: Fetcher) -> None:
         self.mailboxes = mailboxes
         self.fetcher = fetcher
-        self._uncommitted: dict[Mailbox, None] = {}  # their batches contain acknowledgements whose clients do not wait
+        # their batches contain acknowledgements whose clients do not wait
+        self._uncommitted: dict[Mailbox, None] = {}
 
     def count_independent(self, mailbox: Mailbox, ack: Ack) -> int:
         """`ack` stands for requests with one message each. Returns how many of them `ack` can process together: the next one
@@ -97,7 +100,8 @@ class AckProcessor:
                 return 0
             ack = ack._replace(msg_ids=in_time)
         if (not ack.fence and mailbox.slot is None) or group.are_joined(ack.msg_ids, ack.fence):
-            return len(ack.msg_ids)  # without a fence and a cluster, such requests succeed, whatever the messages are
+            # without a fence and a cluster, such requests succeed, whatever the messages are
+            return len(ack.msg_ids)
         msg_ids: set[int] = set()
         for msg_id in ack.msg_ids:
             if msg_id in msg_ids or msg_id not in group.separate_by_id() or _is_unknown(group.separate_by_id()[msg_id], ack.mode):
@@ -183,7 +187,8 @@ class AckProcessor:
         self._count_durations(deliveries)
         if deliveries and group.stored:
             with mailbox.backend.commit.atomic():
-                if joined := [each for each in deliveries if each.msg_ids]:  # the next steps can separate them
+                # the next steps can separate them
+                if joined := [each for each in deliveries if each.msg_ids]:
                     GroupStore.stage_changes(mailbox, group, group.ack(joined))
                     deliveries = [each for each in deliveries if not each.msg_ids]
                 deliveries = end_replaced(mailbox, self.fetcher.groups, group, deliveries)
@@ -197,7 +202,8 @@ class AckProcessor:
             else:
                 self._commit_later(mailbox)
         elif mailbox.staged_acks and is_awaited:
-            mailbox.backend.commit.then(done)  # the client may repeat an ACK that is not durable yet
+            # the client may repeat an ACK that is not durable yet
+            mailbox.backend.commit.then(done)
         else:
             done(None)
         self.fetcher.on_room(mailbox, group)
@@ -268,7 +274,8 @@ class AckProcessor:
             is_stored = must_survive or delivery.msg_id in group.stored
             if is_stored:
                 self._store_return(mailbox, group, delivery, ack, delay_s)
-            if is_dead and moved >= FAILURES_PER_TURN and definition.dead_letter:  # it moves in a later turn
+            # it moves in a later turn
+            if is_dead and moved >= FAILURES_PER_TURN and definition.dead_letter:
                 withhold(group, delivery)
                 self.fetcher.leases.store_dead(mailbox, group, delivery, _reason_of(ack))
                 self.fetcher.events.on_waiting_letter(mailbox, group, delivery)
@@ -287,7 +294,8 @@ class AckProcessor:
 
     def _report_return(self, mailbox: Mailbox, group: Group, deliveries: list[Delivery], ack: Ack) -> None:
         stored = [each for each in deliveries if each.msg_id in group.stored]
-        is_released = ack.outcome is Outcome.RELEASE  # not a failed attempt, so the rows do not contain the reason
+        # not a failed attempt, so the rows do not contain the reason
+        is_released = ack.outcome is Outcome.RELEASE
         self.fetcher.leases.on_returned(mailbox, group, stored, ack.reason if is_released else None)
 
     def _store_return(self, mailbox: Mailbox, group: Group, delivery: Delivery, ack: Ack, delay_s: float) -> None:

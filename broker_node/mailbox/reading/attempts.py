@@ -32,7 +32,8 @@ def limits_of(definition: Definition, header: bytes) -> Attempts:
 
 
 def _limits_in(header: bytes) -> Attempts:
-    if has(header, "mq9-dead-letter-from", "mq9-to"):  # a copy: only the broker writes these headers
+    # a copy: only the broker writes these headers
+    if has(header, "mq9-dead-letter-from", "mq9-to"):
         return NO_ATTEMPTS
     try:
         return parse_attempts(values(header, *_LIMITS))
@@ -57,7 +58,8 @@ def with_time_limit(item: Fetched, timeout_ms: int) -> Fetched:
     header = item.message.header
     if sent := _find_timeout(header):
         header = without(header, "mq9-attempt-timeout")
-        if has(header, "mq9-dead-letter-from"):  # the client that returns it to its mailbox needs the value
+        # the client that returns it to its mailbox needs the value
+        if has(header, "mq9-dead-letter-from"):
             header = with_lines(header, b"mq9-dead-letter-attempt-timeout: %b\r\n" % sent[2])
     if timeout_ms:
         header = with_lines(header, f"mq9-attempt-timeout: {_seconds(timeout_ms)}\r\n".encode())

@@ -22,7 +22,8 @@ from broker_node.storage.layout import TIERS, StepRow, step_key, unpack_u64
 from broker_node.storage.records import seal, unseal
 from mq9.limits import FAIR_GAPS_MAX
 
-_READY_MIN: Final = 100  # messages that a group reaches together, so that the turns of fair keys see most of them
+# messages that a group reaches together, so that the turns of fair keys see most of them
+_READY_MIN: Final = 100
 
 
 def put_continued(mailbox: Mailbox, tier: int, msg_id: int, group: str, *, is_holder: bool) -> None:

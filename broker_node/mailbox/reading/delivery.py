@@ -23,7 +23,8 @@ class Delivery(msgspec.Struct, eq=False):
     """One message that a group has reached and not acknowledged, or several: see `Group.lease_new`."""
 
     tier: int
-    low: int  # the id that the group reached before: an acknowledgement covers the range (low, msg_id]
+    # the id that the group reached before: an acknowledgement covers the range (low, msg_id]
+    low: int
     msg_id: int
     count: int = 0  # deliveries so far; 0 also for a message that no FETCH has matched by its tags
     state: int = READY
@@ -51,8 +52,10 @@ class StoredDelivery(msgspec.Struct, array_like=True):
     task: bytes = b""  # the task that the message belongs to
     request: bytes = b""  # the FETCH that has leased the message; see repeated_fetches.py
     limits: Attempts | None = None  # of the latest attempt; see attempts.py
-    ends_ms: int = 0  # when its time limit passes; 0: it has none, or its worker has returned the message
-    replaced: bytes | None = None  # the message is gone, and had this digest of a fair key; see replaced.py
+    # when its time limit passes; 0: it has none, or its worker has returned the message
+    ends_ms: int = 0
+    # the message is gone, and had this digest of a fair key; see replaced.py
+    replaced: bytes | None = None
     lease: StoredLease | None = None
     index: int = 0  # in that lease, for a cumulative ACK
     dead: str = ""  # the reason why it is a dead letter, which waits for its move
@@ -73,7 +76,8 @@ class Lease(msgspec.Struct, eq=False, weakref=True):
     """The messages that one FETCH returned to one connection."""
 
     owner: int  # the id of the connection; NO_CONNECTION: it has closed, and the worker may return
-    fence: int = 0  # the number in the fencing token; 0: the lease has none, and ends with its connection
+    # the number in the fencing token; 0: the lease has none, and ends with its connection
+    fence: int = 0
     deliveries: list[Delivery] = []  # in the order of the reply
     started_ms: int = 0  # 0: unknown
     held: int = 0  # deliveries that are still LEASED under this lease
@@ -81,13 +85,17 @@ class Lease(msgspec.Struct, eq=False, weakref=True):
     deadline_s: float = 0.0
     ends_ms: int = 0  # no time limit of its messages passes earlier; 0: they have none
     timer: Timer | None = None  # ends the lease
-    late: set[int] = set()  # the messages that it held when it expired: its worker may still report them
+    # the messages that it held when it expired: its worker may still report them
+    late: set[int] = set()
     request: bytes = b""  # the FETCH that has begun it; see repeated_fetches.py
     window: bytes = b""  # the name of the window that has got the messages
     is_deserted: bool = False  # its connection has closed, and the worker has not returned yet
-    former_owner: int = NO_CONNECTION  # a worker can fetch over one connection, and report over another one
+    # a worker can fetch over one connection, and report over another one
+    former_owner: int = NO_CONNECTION
     lasting: StoredLease | None = None  # only its client can end it early; see leases.py
-    reply_to: bytes = b""  # of its FETCH. An ordinary lease gets its `request` only for a hand-over, because that takes time
+    # of its FETCH. An ordinary lease gets its `request` only for a hand-over, because that takes
+    # time
+    reply_to: bytes = b""
     worker: str = ""  # the name of its client, for the attempts of tasks
     release: Release = NO_RELEASE
 

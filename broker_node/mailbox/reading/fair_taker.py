@@ -41,7 +41,8 @@ class FetcherSteps(NamedTuple):
 
     take_tier: TakeTier  # returned and new messages, by id
     take_reached: TakeTier  # only returned ones
-    offer: Callable[[Mailbox, Group, Delivery, FetchBatch], bool]  # lease one READY delivery, if possible
+    # lease one READY delivery, if possible
+    offer: Callable[[Mailbox, Group, Delivery, FetchBatch], bool]
     wake: Callable[[Mailbox], None]
 
 
@@ -53,7 +54,8 @@ class Fairness:
     def __init__(self, wake: Callable[[], None]) -> None:
         self.turns: dict[int, Turns] = {}  # by tier, while messages with a key wait there
         self.places: KeyPlaces | None = None
-        self.overtaken = [0] * TIERS  # by tier: more urgent messages since its last one, or since it had none
+        # by tier: more urgent messages since its last one, or since it had none
+        self.overtaken = [0] * TIERS
         self.ended = 0  # messages; the position of the group does not show its progress
         self._wake = wake
 
@@ -113,7 +115,8 @@ class FairTaker:
         self._mailboxes.counters.key_limit_waits += batch.is_key_limited
         self._mailboxes.counters.rate_limit_waits += not batch.limit
         batch.limit = wanted
-        if fair.places is not None and batch.params.lease_ms:  # the push dispatcher stores its claims itself
+        # the push dispatcher stores its claims itself
+        if fair.places is not None and batch.params.lease_ms:
             self._store_places(mailbox, group, fair.places, batch)
         if pace is not None:
             self._count(mailbox, group, pace, batch)
@@ -152,7 +155,8 @@ class FairTaker:
                 overtaken[tier] = 0
             if is_drained:
                 tiers.remove(tier)
-            for other in waiting if due is None else ():  # otherwise the least urgent tier would get most turns
+            # otherwise the least urgent tier would get most turns
+            for other in waiting if due is None else ():
                 overtaken[other] += taken
 
     def _take_tier(
@@ -210,7 +214,8 @@ class FairTaker:
         """Store the leases of messages with a place before the reply, so that the next leader counts them too."""
         lease = batch.lease
         stored = [delivery for delivery in lease.deliveries if delivery.msg_id in places.holders]
-        if stored and not (lease.fence or batch.params.feed):  # the lease of a feed has no useful end
+        # the lease of a feed has no useful end
+        if stored and not (lease.fence or batch.params.feed):
             lease.lasting = StoredLease(batch.now_ms + batch.params.lease_ms, stored[0].msg_id)
             group.separate()
             stored = lease.deliveries  # one ACK can cover all of them
@@ -240,7 +245,8 @@ class FairTaker:
             if 1 / rate > UNSTORED_S:
                 self._store_pace(mailbox, group, pace)
                 batch.needs_commit = True
-            if batch.needs_commit or not batch.params.lease_ms:  # a slow commit must not collect several batches
+            # a slow commit must not collect several batches
+            if batch.needs_commit or not batch.params.lease_ms:
                 pace.is_pending = True
                 mailbox.after_ack_commit(self._on_committed, mailbox, pace, rate, len(messages))
         self._wake_when_due(mailbox, pace)

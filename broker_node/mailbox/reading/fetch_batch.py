@@ -45,7 +45,8 @@ class Window(NamedTuple):
     size: int  # messages that the client may have without an outcome
     new_fence: Callable[[], int]  # the number for the token of the next lease
     is_ready: Callable[[], bool]  # whether the client takes more messages now
-    send: Callable[[int, list[Fetched]], int]  # send messages with this token; returns how many the client receives
+    # send messages with this token; returns how many the client receives
+    send: Callable[[int, list[Fetched]], int]
     credit: Credit | None
     has_mailbox_lease: bool = False  # it ends when the lease duration of the mailbox changes
 
@@ -78,7 +79,7 @@ class FetchBatch:
 
     __slots__ = (
         "budget", "is_key_limited", "lease", "limit", "messages", "needs_commit", "now_ms", "params", "places", "rows_skipped",
-    )  # fmt: skip
+    )
 
     def __init__(self, params: FetchParams, lease: Lease, now_ms: int) -> None:
         self.params = params
@@ -89,7 +90,8 @@ class FetchBatch:
         self.messages: list[Fetched] = []
         self.budget = params.budget  # bytes that the batch may still add
         self.rows_skipped = 0  # rows without a message for this request
-        self.needs_commit = False  # the new state of a task, or of a limit, must be durable before the reply
+        # the new state of a task, or of a limit, must be durable before the reply
+        self.needs_commit = False
         self.limit = params.limit  # messages; fair_taker.py lowers it for a moment
         self.places: KeyPlaces | None = None  # with `key_limit`
         self.is_key_limited = False  # a message waits because of it

@@ -59,7 +59,8 @@ class Fetcher:
         self.leases = Leases(groups, self.wake, self._probe, events)
         self.taker = Taker(groups, self.leases, self.wake, events)
         self.repeated_polls: RepeatedFetches[LongPoll] = RepeatedFetches()
-        self.deferred: dict[ConnectionId, set[LongPoll]] = {}  # requests that continue after a commit
+        # requests that continue after a commit
+        self.deferred: dict[ConnectionId, set[LongPoll]] = {}
         self.to_wake: list[Mailbox] = []
 
     # --- Requests -------------------------------------------------------------------------------------------------
@@ -123,7 +124,8 @@ class Fetcher:
         """End the leases that the client gives up with this request."""
         mailbox, params = poll.mailbox, poll.params
         if params.stamp and (replaced := group.take_over(params.stamp, params.owner)) is not None:
-            self.on_disconnected(replaced)  # its broker may be silent, and later messages must not overtake its leases
+            # its broker may be silent, and later messages must not overtake its leases
+            self.on_disconnected(replaced)
         if not params.keep_leases and poll.window is None:
             self.leases.end_of(mailbox, group, params.owner)
         if params.request or NO_CONNECTION in group.leases:
@@ -168,7 +170,8 @@ class Fetcher:
             return True
         group = self.groups.find(mailbox, params.group) if params.group else None
         if group is None and poll.window is not None:
-            raise error("GROUP_NOT_FOUND", name=params.group)  # it was removed; the next FETCH creates it again
+            # it was removed; the next FETCH creates it again
+            raise error("GROUP_NOT_FOUND", name=params.group)
         if group is None or params.tags:
             self._search(poll)
             return True
@@ -491,7 +494,8 @@ class Fetcher:
 
     def _retry_long_polls(self, mailbox: Mailbox) -> None:
         """Retry the waiting requests of a mailbox, in the order of their turns."""
-        empty_groups: set[str] = set()  # they have no messages for later requests either, unless those filter by tags
+        # they have no messages for later requests either, unless those filter by tags
+        empty_groups: set[str] = set()
         for poll in list(mailbox.waiters.long_polls):
             params = poll.params
             if poll.done is None or poll.is_searching or (params.group in empty_groups and not params.tags):

@@ -97,7 +97,8 @@ if TYPE_CHECKING:
 _msg_id: Final = attrgetter("msg_id")
 _floor: Final = attrgetter("floor")
 _maybe_delivered_id: Final = attrgetter("last_maybe_delivered_id")
-_ORDER_SLACK: Final = 1024  # acknowledged deliveries that may stay in `TierCursor.order` behind an unacknowledged one
+# acknowledged deliveries that may stay in `TierCursor.order` behind an unacknowledged one
+_ORDER_SLACK: Final = 1024
 
 
 @dataclass(slots=True)
@@ -105,15 +106,20 @@ class TierCursor:
     """The position of a group in one tier."""
 
     floor: int  # every message up to this id is acknowledged or gone
-    last_maybe_delivered_id: int = 0  # a client may have received unacknowledged messages up to this id by push
+    # a client may have received unacknowledged messages up to this id by push
+    last_maybe_delivered_id: int = 0
     claimed_to: int = 0  # the highest id claimed since no message was claimed; 0: none is claimed
     last_delivered_id: int = field(init=False)  # the group has reached every message up to this id
-    order: deque[Delivery] = field(default_factory=deque)  # by id; acknowledged ones leave when they are first
-    ready: list[tuple[int, Delivery]] = field(default_factory=list)  # heap by id; may contain some that are not READY
+    # by id; acknowledged ones leave when they are first
+    order: deque[Delivery] = field(default_factory=deque)
+    # heap by id; may contain some that are not READY
+    ready: list[tuple[int, Delivery]] = field(default_factory=list)
     ranges: dict[int, int] = field(default_factory=dict)  # the stored ranges: low -> high
-    range_starts_by_end: dict[int, int] = field(default_factory=dict)  # the same ranges: high -> low
+    # the same ranges: high -> low
+    range_starts_by_end: dict[int, int] = field(default_factory=dict)
     range_starts: list[int] = field(default_factory=list)  # heap of the keys of `ranges`
-    unread_ranges: SortedList = field(default_factory=SortedList)  # ranges after `last_delivered_id`; they do not overlap
+    # ranges after `last_delivered_id`; they do not overlap
+    unread_ranges: SortedList = field(default_factory=SortedList)
     ahead_id: int = 0  # the highest id that the group has reached ahead
     continued_id: int = 0  # the group has read the rows of continued.py up to this id
     holder_id: int = 0  # the same for the rows of tasks that hold a place
@@ -188,9 +194,9 @@ class Group:
     """The cursors, deliveries and leases of one group. The module describes its states and events."""
 
     __slots__ = (
-        "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "group_id", "is_loaded", "is_start_durable", "leases",
-        "name", "pace", "paced_ms", "pauses", "read_id", "read_returned", "reader", "reserved", "returned", "saved_ms",
-        "stored", "tiers", "used_ms",
+        "_by_id", "_joined", "_joined_more", "account", "claimed", "fair", "group_id", "is_loaded",
+        "is_start_durable", "leases", "name", "pace", "paced_ms", "pauses", "read_id",
+        "read_returned", "reader", "reserved", "returned", "saved_ms", "stored", "tiers", "used_ms",
     )  # fmt: skip
 
     def __init__(self, name: str, group_id: int, floors: tuple[int, ...], maybe_delivered: tuple[int, ...] = ()) -> None:
@@ -207,14 +213,17 @@ class Group:
         self._joined: dict[int, Delivery] = {}  # those that are joined, oldest first
         self._joined_more = 0  # their messages, without the last one of each
         self.stored: dict[int, StoredDelivery] = {}  # those with a DELIVERY row, by message id
-        self.leases: dict[int, dict[Lease, None]] = {}  # by connection, oldest first; only leases that hold messages
-        self.reader: tuple[tuple[int, ...], int] | None = None  # the highest `FetchParams.stamp`, and its connection
+        # by connection, oldest first; only leases that hold messages
+        self.leases: dict[int, dict[Lease, None]] = {}
+        # the highest `FetchParams.stamp`, and its connection
+        self.reader: tuple[tuple[int, ...], int] | None = None
         self.claimed = 0  # how many deliveries are CLAIMED
         self.returned = 0  # how often a delivery became READY again; see `Search` in fetcher.py
         self.pauses = 0  # how often a message had to wait for its next attempt; see waiting_work.py
         self.read_id = -1  # see `has_read`
         self.read_returned = 0
-        self.is_start_durable = False  # the group delivers nothing before its first floors are durable
+        # the group delivers nothing before its first floors are durable
+        self.is_start_durable = False
         self.used_ms = 0  # when a client last asked for messages
         self.saved_ms = 0  # the same in the GROUP row
 
@@ -300,7 +309,8 @@ class Group:
         delivery.state = READY
         cursor = self.tiers[delivery.tier]
         heapq.heappush(cursor.ready, (delivery.msg_id, delivery))
-        if len(cursor.ready) > _ORDER_SLACK + 2 * len(self._by_id):  # `ready_after` leaves leased deliveries in the heap
+        # `ready_after` leaves leased deliveries in the heap
+        if len(cursor.ready) > _ORDER_SLACK + 2 * len(self._by_id):
             cursor.ready = sorted({each.msg_id: each for _, each in cursor.ready if each.state == READY}.items())
 
     def ready_after(self, tier: int, msg_id: int, limit: int) -> tuple[list[Delivery], int]:
@@ -379,7 +389,8 @@ class Group:
         for owner in list(self.leases):
             self.end_leases_of(owner)
         for delivery in self.separate_by_id().values():
-            delivery.lease = None  # ends a reference cycle: the garbage collector rarely examines old objects
+            # ends a reference cycle: the garbage collector rarely examines old objects
+            delivery.lease = None
         self.fair = None  # the same
 
     def _drop_lease(self, lease: Lease) -> None:
@@ -564,7 +575,8 @@ class Group:
             low, high, replaced = cursor.add_ahead(low, high)
             changes.delete += [(tier, start) for start in replaced]
         else:
-            high = max(high, cursor.ranges.get(low, 0))  # a message ahead may have a range that begins here too
+            # a message ahead may have a range that begins here too
+            high = max(high, cursor.ranges.get(low, 0))
             low = self._merge_range(cursor, low, high)
         changes.put.append((tier, low, high))
 
@@ -622,7 +634,8 @@ class Group:
         while cursor.range_starts and cursor.range_starts[0] < cursor.floor:
             low = cursor.range_starts[0]
             if cursor.ranges.get(low, 0) > cursor.floor:
-                break  # the range ends above the floor, so it is still needed; a later floor removes it
+                # the range ends above the floor, so it is still needed; a later floor removes it
+                break
             heapq.heappop(cursor.range_starts)
             high = cursor.ranges.pop(low, None)
             if high is not None:

@@ -62,14 +62,19 @@ class FetchParams(NamedTuple):
     lease_ms: int = 0  # 0: the push dispatcher
     fence: int = 0  # the number in the fencing token of the lease; 0: none
     keep_leases: bool = False  # if False, the earlier leases of the connection in this group end
-    request: bytes = b""  # identifies a FETCH with `fence`, also when it is repeated; see repeated_fetches.py
+    # identifies a FETCH with `fence`, also when it is repeated; see repeated_fetches.py
+    request: bytes = b""
     tiers: int = ALL_TIERS  # bit n: include tier n
     budget: int = FETCH_BYTES_MAX  # stop when the messages have this many bytes
-    on_leased: Callable[[list[Fetched]], None] = ignore_result  # called in the commit of a lease that changes tasks
+    # called in the commit of a lease that changes tasks
+    on_leased: Callable[[list[Fetched]], None] = ignore_result
     account: str = ""  # the user or network that needs the place of a wait, or of a new group
-    feed: int = 0  # of an extension: the request waits until it has messages, or until the next one of this feed arrives
+    # of an extension: the request waits until it has messages, or until the next one of this feed
+    # arrives
+    feed: int = 0
     after: tuple[int, ...] = (0,) * TIERS  # by tier: the last id that a reader without a group has
-    stamp: tuple[int, ...] = ()  # for a group with one reader at a time: each connection has a higher one than the last
+    # for a group with one reader at a time: each connection has a higher one than the last
+    stamp: tuple[int, ...] = ()
     reply_to: bytes = b""  # names the request for WAIT.END
     presence: Presence = DISCONNECTED  # of a worker: the request gets nothing while it is silent
     worker: str = ""  # the name that the client has given itself
@@ -189,7 +194,8 @@ class GroupStore:
         if now_ms - group.saved_ms <= mailbox.group_upkeep.use_step_ms:
             return
         group.saved_ms = now_ms
-        if mailbox.backend.is_writable and not self.reader.mailboxes.storage_failure:  # a failed commit would end the leases
+        # a failed commit would end the leases
+        if mailbox.backend.is_writable and not self.reader.mailboxes.storage_failure:
             self.stage(mailbox, group)
             mailbox.after_ack_commit(ignore_result)
 

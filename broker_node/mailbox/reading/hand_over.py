@@ -30,7 +30,8 @@ LEASE_S_MAX: Final = 60.0  # the next leader does not notice at once that the wo
 DELIVERIES_MAX: Final = 10_000  # of one slot: clients wait while the next leader loads their rows
 SHARD_DELIVERIES_MAX: Final = 40_000  # the same for many slots
 PATIENCE_S: Final = 0.5  # half of the time that one attempt of a hand-over has
-_SAME_END_MS: Final = 1000  # the rows of one lease need the same end, although the clocks are read for each
+# the rows of one lease need the same end, although the clocks are read for each
+_SAME_END_MS: Final = 1000
 _FORGET_S: Final = 30.0  # a question after a longer pause belongs to another hand-over
 _FRESH_PART: Final = 1 / 8  # of the rest of a lease: the end in its rows is good for so long
 
@@ -64,7 +65,8 @@ class HandOver:
         rows_left = SHARD_DELIVERIES_MAX if is_of_many else DELIVERIES_MAX
         for mailbox, group in self._groups():
             if mailbox.backend.is_memory and mailbox.waiters.windows and mailbox.staged.tasks:
-                return "a task in memory is being delivered"  # for one turn: a closed partition could not take it back
+                # for one turn: a closed partition could not take it back
+                return "a task in memory is being delivered"
             if group.claimed:
                 return "a queue group has not received its messages"
             if not (is_urgent or _has_only_short_fences(group, now_s)):
@@ -100,7 +102,8 @@ class HandOver:
 
     def stage_deliveries(self) -> None:
         """Put the rows into the open batch."""
-        self._leases.close()  # it stores the newest leases in its own way, so it must not do that after this function
+        # it stores the newest leases in its own way, so it must not do that after this function
+        self._leases.close()
         for mailbox, group in self._groups():
             for lease in self._unstored(group):
                 self._stage_lease(mailbox, group, lease)
@@ -127,7 +130,8 @@ class HandOver:
             due_ms = now_ms + round(min(left_s, max(RECONNECT_S, left_s / 2)) * 1000)
             for delivery in held:
                 self._leases.store(mailbox, group, delivery, fence=lease.fence, due_ms=due_ms)
-        elif held and group.reader is None:  # the only reader of a group gets its messages again, in order, and recognises them
+        elif held and group.reader is None:
+            # the only reader of a group gets its messages again, in order, and recognises them
             lease.request = lease.request or request_key(lease.reply_to)
             until_ms = now_ms + round((LEASE_S_MAX if _is_of_feed(lease) else left_s) * 1000)
             if lease.lasting is None or lease.lasting.until_ms < until_ms - _SAME_END_MS:

@@ -31,7 +31,8 @@ class _Key:
     """One fair key with a message that has a place, or is parked."""
 
     used: int = 0
-    parked: list[tuple[int, int]] = field(default_factory=list)  # heap of (tier, msg_id); some may be gone
+    # heap of (tier, msg_id); some may be gone
+    parked: list[tuple[int, int]] = field(default_factory=list)
 
 
 class KeyPlaces:

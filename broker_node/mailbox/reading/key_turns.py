@@ -49,7 +49,8 @@ class Turns:
         self._group = group
         self._tier = tier
         self._cursor = group.tiers[tier]
-        self._queues: OrderedDict[bytes, _Queue] = OrderedDict()  # by digest; the next turn is first
+        # by digest; the next turn is first
+        self._queues: OrderedDict[bytes, _Queue] = OrderedDict()
         self._blocked: dict[bytes, _Queue] = {}  # the same for keys without a free place
         self._seen_id = 0  # the queues know all waiting messages up to this id
         self._has_returned = False  # a queue may have returned messages

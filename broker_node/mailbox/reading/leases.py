@@ -74,10 +74,13 @@ from mq9.protocol.message import Fetched
 
 EXPIRED: Final = "the lease expired"
 DISCONNECTED: Final = "the worker disconnected"
-STORE_AFTER_S: Final = 1.0  # after a crash, a worker may have lost the messages that it got in this time
+# after a crash, a worker may have lost the messages that it got in this time
+STORE_AFTER_S: Final = 1.0
 
-FAILURES_PER_TURN: Final = 200  # dead letters of one ACK, and time limits of one lease; the others follow
-_SAME_TIME_S: Final = 0.01  # times that differ less are one: the two clocks are read a moment apart, and one of them is rounded
+# dead letters of one ACK, and time limits of one lease; the others follow
+FAILURES_PER_TURN: Final = 200
+# times that differ less are one: the two clocks are read a moment apart, and one of them is rounded
+_SAME_TIME_S: Final = 0.01
 _GROUPS_EXAMINED: Final = 8  # most connections use fewer groups; see `_GroupsOf`
 _stored: Final = msgspec.msgpack.Decoder(StoredDelivery)
 
@@ -140,8 +143,10 @@ class Leases:
         self._on_missed = on_missed
         self._events = events
         self._repeated: RepeatedFetches[Lease] = RepeatedFetches()
-        self._new: deque[tuple[float, Mailbox, Group, Lease]] = deque()  # leases that are not stored, with their start
-        self._withdrawn: dict[tuple[int, int], Mq9Error] = {}  # by fence and message: the error for the next report
+        # leases that are not stored, with their start
+        self._new: deque[tuple[float, Mailbox, Group, Lease]] = deque()
+        # by fence and message: the error for the next report
+        self._withdrawn: dict[tuple[int, int], Mq9Error] = {}
 
     # --- Beginning and continuing ---------------------------------------------------------------------------------
 
@@ -151,7 +156,8 @@ class Leases:
         lease.length_ms = lease_ms
         now_s = self.mailboxes.clock.monotonic_s()
         lease.deadline_s = now_s + lease_ms / 1000
-        if not lease.fence or lease.deadline_s <= now_s + STORE_AFTER_S:  # most others end before `_store_next` sets their timer
+        # most others end before `_store_next` sets their timer
+        if not lease.fence or lease.deadline_s <= now_s + STORE_AFTER_S:
             self._set_timer(mailbox, group, lease)
         groups = self.groups_of.get(lease.owner)
         if groups is None or (mailbox, group) not in groups:
@@ -161,7 +167,8 @@ class Leases:
         if lease.fence:
             if not self._new:
                 self.mailboxes.timers.at(now_s + STORE_AFTER_S, self._store_new)
-            while self._new and not (self._new[0][3].held or self._new[0][3].late):  # it has ended: its timer would find nothing
+            # it has ended: its timer would find nothing
+            while self._new and not (self._new[0][3].held or self._new[0][3].late):
                 self._new.popleft()
             self._new.append((now_s, mailbox, group, lease))
 
@@ -170,7 +177,8 @@ class Leases:
         if not (mailbox.definition.attempt_timeout_ms or may_have_limits(messages)):
             for item in messages if group.stored else ():
                 stored = group.stored.get(item.msg_id)
-                if stored is not None and stored.limits is not None:  # the mailbox has had a limit before
+                # the mailbox has had a limit before
+                if stored is not None and stored.limits is not None:
                     self._limit_one(mailbox, group, lease, item, NO_ATTEMPTS)
             return messages
         limited = []
@@ -194,7 +202,8 @@ class Leases:
         stored.limits = limits
         stored.ends_ms = self.mailboxes.clock.wall_ms() + limits.timeout_ms if limits.timeout_ms else 0
         _end_by(lease, stored.ends_ms)
-        if stored.task or stored.fence or stored.lease:  # the row of this attempt is staged, and durable before the reply
+        # the row of this attempt is staged, and durable before the reply
+        if stored.task or stored.fence or stored.lease:
             self.store_leased(mailbox, group, delivery)
 
     def is_overdue(self, group: Group, msg_id: int) -> bool:
@@ -204,7 +213,8 @@ class Leases:
     def _store_new(self) -> None:
         """Store the leases that have existed for STORE_AFTER_S."""
         now_s = self.mailboxes.clock.monotonic_s()
-        while self._new and self._new[0][0] + STORE_AFTER_S <= now_s:  # the same sum as for the timer, because of rounding
+        # the same sum as for the timer, because of rounding
+        while self._new and self._new[0][0] + STORE_AFTER_S <= now_s:
             self._store_next()
         if self._new:
             self.mailboxes.timers.at(self._new[0][0] + STORE_AFTER_S, self._store_new)
@@ -318,7 +328,8 @@ class Leases:
 
     def _on_time_limit(self, mailbox: Mailbox, group: Group, lease: Lease) -> int:
         now_ms = self.mailboxes.clock.wall_ms()
-        due_ms, lease.ends_ms = max(lease.ends_ms, now_ms), 0  # the two clocks can differ by a millisecond
+        # the two clocks can differ by a millisecond
+        due_ms, lease.ends_ms = max(lease.ends_ms, now_ms), 0
         overdue: list[Delivery] = []
         for delivery in [each for each in lease.deliveries if each.state == LEASED and each.lease is lease]:
             ends_ms = end_of_attempt_ms(group, delivery.msg_id)
@@ -338,7 +349,8 @@ class Leases:
         """Acknowledge a message whose task has ended, so that its places are free. Its worker gets `failure` when it reports."""
         lease = delivery.lease
         if lease is not None and not lease.fence and delivery.state == LEASED and delivery.index and lease.held > 1:
-            group.on_ended([delivery.msg_id])  # it stays, because its ACK can stand for the messages before it
+            # it stays, because its ACK can stand for the messages before it
+            group.on_ended([delivery.msg_id])
             return
         if lease is not None and lease.fence and (delivery.state == LEASED or delivery.msg_id in lease.late):
             key = lease.fence, delivery.msg_id
@@ -408,7 +420,8 @@ class Leases:
                 if lease.lasting:
                     group.move_lease(lease, NO_CONNECTION)
                 elif lease.fence:
-                    lease.deadline_s = max(lease.deadline_s, return_s)  # `on_disconnected` sets the timer
+                    # `on_disconnected` sets the timer
+                    lease.deadline_s = max(lease.deadline_s, return_s)
 
     def on_moving(self, owner: ConnectionId) -> None:
         """A connection moves to another broker. Its leases continue until they expire, and its client can end them from there."""
@@ -531,7 +544,8 @@ class Leases:
         lease = delivery.lease
         assert lease is not None
         known = group.stored.get(delivery.msg_id)
-        index = known.index if known and known.lease == lease.lasting else delivery.index  # a restart changes the latter
+        # a restart changes the latter
+        index = known.index if known and known.lease == lease.lasting else delivery.index
         stored = self.store(mailbox, group, delivery, fence=lease.fence)
         if lease.lasting:
             stored.lease, stored.index, stored.request = lease.lasting, index, lease.request
@@ -569,7 +583,8 @@ class Leases:
             else:
                 group.skip(delivery)
                 returned.append(delivery)
-        for msg_id in rows.keys() - group.stored.keys():  # these messages were deleted while the group was not in memory
+        # these messages were deleted while the group was not in memory
+        for msg_id in rows.keys() - group.stored.keys():
             mailbox.backend.commit.batch.delete(Table.DELIVERY, delivery_key(mailbox.id, group.group_id, msg_id))
         for deliveries in leased.values():
             self._restore_lease(mailbox, group, sorted(deliveries, key=lambda each: rows[each.msg_id].index))
@@ -582,7 +597,8 @@ class Leases:
         lease.ends_ms = min(filter(None, [group.stored[each.msg_id].ends_ms for each in deliveries]), default=0)
         group.restore_lease(lease, deliveries)
         self._repeated.add(lease.request, lease)
-        until_ms = stored.lease.until_ms if stored.lease else stored.due_ms  # this is set if the former leader has handed over
+        # this is set if the former leader has handed over
+        until_ms = stored.lease.until_ms if stored.lease else stored.due_ms
         left_s = (until_ms - self.mailboxes.clock.wall_ms()) / 1000
         self._start_timer(mailbox, group, lease, left_s if left_s > 0 else RECONNECT_S)
 

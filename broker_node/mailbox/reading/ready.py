@@ -21,7 +21,8 @@ def has_ready(mailbox: Mailbox, group: Group, fair: FairTaker) -> bool:
         if places is None or each.msg_id in places.holders:
             return True
         digest = digest_of(mailbox, each.tier, each.msg_id)
-        if not places.is_full(digest) or places.held.count(digest):  # it can be the message that continues the holder
+        # it can be the message that continues the holder
+        if not places.is_full(digest) or places.held.count(digest):
             return True
     try:
         return any(count and _has_unread(mailbox, group, tier) for tier, count in enumerate(mailbox.counts))

@@ -15,7 +15,8 @@ from typing import Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 _PART_BYTES: Final = 8
-_INBOX: Final = b"_INBOX"  # the first token; access control needs an own one for each user, such as `_INBOX_planner`
+# the first token; access control needs an own one for each user, such as `_INBOX_planner`
+_INBOX: Final = b"_INBOX"
 _NOBODY: Final = bytes(_PART_BYTES)  # the client is unknown
 
 Attempt = TypeVar("Attempt")

@@ -157,7 +157,8 @@ class Taker:
         """Lease a READY delivery, if its message exists, has the tags, and was not delivered too often. Returns
         whether the batch is full."""
         tier, msg_id = delivery.tier, delivery.msg_id
-        if msg_id > mailbox.visible_id:  # its lease has ended before its commit: see staged_tasks.py
+        # its lease has ended before its commit: see staged_tasks.py
+        if msg_id > mailbox.visible_id:
             self.leases.delay(mailbox, group, [delivery], _STAGED_RETRY_S)
             return False
         max_deliver = definition_for(mailbox, group, msg_id).max_deliver
@@ -187,7 +188,8 @@ class Taker:
             if found is None:
                 batch.rows_skipped += 1
                 if not group.is_reserved(delivery.msg_id):
-                    group.on_ended([delivery.msg_id])  # an earlier message of its task may need its place
+                    # an earlier message of its task may need its place
+                    group.on_ended([delivery.msg_id])
                 return
             message = found
             batch.needs_commit = True
@@ -237,7 +239,8 @@ class Taker:
         tier, msg_id, tags = delivery.tier, delivery.msg_id, batch.params.tags
         if tags and not has_tags(message, tags):
             group.skip(delivery)
-        elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:  # perhaps pushed before a crash
+        elif delivery.count and 0 < mailbox.definition.max_deliver <= delivery.count:
+            # perhaps pushed before a crash
             self.events.on_dead_letter(mailbox, group, delivery, Fetched(tier, msg_id, message, delivery.count), MAX_DELIVER)
         elif message.header or mailbox.rules:
             self.lease(mailbox, group, delivery, message, batch)

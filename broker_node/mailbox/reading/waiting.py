@@ -12,7 +12,8 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import tier_range
 from mq9.limits import GROUP_LAG_COUNT_MAX
 
-_EXAMINED_MAX: Final = 1000  # deliveries of a group; above it, one that was deleted meanwhile can count
+# deliveries of a group; above it, one that was deleted meanwhile can count
+_EXAMINED_MAX: Final = 1000
 
 
 def returned_to(group: Group) -> list[Delivery]:

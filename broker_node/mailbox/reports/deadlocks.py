@@ -18,7 +18,8 @@ from broker_node.mailbox.tasks.task_store import TaskStore
 from broker_node.mailbox.tasks.tree import read_nodes
 from mq9.protocol.task_states import TaskState
 
-BLOCKED_AFTER_MS: Final = 10_000  # a parent can also work while its subtask waits, and clients end most deadlocks themselves
+# a parent can also work while its subtask waits, and clients end most deadlocks themselves
+BLOCKED_AFTER_MS: Final = 10_000
 _PARENTS_MAX: Final = 16  # of one mailbox; they stand for all others
 _NODES_MAX: Final = 50  # of one parent
 

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from broker_node.mailbox.reports.waiting import Partition
     from mq9.clock import Clock
 
-ALERT_PERCENT: Final = 85  # of a limit; above TRIM_FRACTION, from which a mailbox is in `StorageBackend.large`
+# of a limit; above TRIM_FRACTION, from which a mailbox is in `StorageBackend.large`
+ALERT_PERCENT: Final = 85
 MAILBOXES_MAX: Final = 1000  # that are reported
 ROUND_S: Final = 2.0  # minimum time from the beginning of one round to the next
 REST: Final = 100  # after a round, the walk rests so many times as long as it has worked
@@ -48,8 +49,10 @@ class Fullness:
     """Examines some mailboxes in each `step`. `mailboxes` and `quotas` are the result of the last complete round."""
 
     def __init__(self, partitions: Callable[[], Iterable[Partition]], clock: Clock) -> None:
-        self.mailboxes: dict[int, int] = {}  # by id, those that are almost full: the percentage of their limit
-        self.quotas: dict[str, QuotaNeed] = {}  # by owner, those that are almost used up: the part of this broker
+        # by id, those that are almost full: the percentage of their limit
+        self.mailboxes: dict[int, int] = {}
+        # by owner, those that are almost used up: the part of this broker
+        self.quotas: dict[str, QuotaNeed] = {}
         self._partitions = partitions
         self._now_s = clock.monotonic_s
         self._walk: Iterator[int] | None = None
@@ -63,14 +66,16 @@ class Fullness:
         if self._walk is None and now_s < self._next_round_s:
             return
         partitions = list(self._partitions())
-        if self._walk is None or partitions != self._walked:  # a closed partition must load no mailbox
+        # a closed partition must load no mailbox
+        if self._walk is None or partitions != self._walked:
             self._next_round_s, self._worked_s = now_s + ROUND_S, 0.0
             self._walk, self._walked = self._round(partitions), partitions
         try:
             rows = 0
             while rows < _ROWS_PER_TICK:
                 rows += next(self._walk)
-        except (StopIteration, StorageError):  # the next request for a damaged mailbox reports the damage
+        except (StopIteration, StorageError):
+            # the next request for a damaged mailbox reports the damage
             self._walk, self._walked = None, []
         end_s = self._now_s()
         self._worked_s += end_s - now_s

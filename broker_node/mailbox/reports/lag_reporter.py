@@ -65,7 +65,8 @@ log = logging.getLogger("mq9.cluster")
 REPORTED_GROUPS_MAX: Final = 20  # in one heartbeat
 MAILBOXES_MAX: Final = 1000  # with dead letters, or with tasks that wait for an answer
 LISTED_MAILBOXES_MAX: Final = 100  # in each list of /backlogz
-ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")  # fields that the broker sets
+# fields that the broker sets
+ACTIVITY: Final = ("sent", "delivered", "acknowledged", "mailboxes", "clients")
 # How the fields of several brokers combine.
 _SUMS: Final = ("lag", "leased", "tasks", "questions", "paused", *ACTIVITY)
 _BY_MAILBOX: Final = (
@@ -87,7 +88,8 @@ REST: Final = 50  # after a round, the reporter rests so many times as long as i
 _ROWS_PER_TICK: Final = 1000  # less than a millisecond, ten times a second
 _CHUNK: Final = 250
 _RANGES_MAX: Final = 1000  # of one group; the messages of further ranges count as not acknowledged
-_FAILED_MAX: Final = 1000  # of one mailbox; the dead letters of further tasks count as other messages
+# of one mailbox; the dead letters of further tasks count as other messages
+_FAILED_MAX: Final = 1000
 _head: Final = msgspec.msgpack.Decoder(TaskHead).decode
 _group: Final = msgspec.msgpack.Decoder(GroupRow).decode
 _delivery: Final = msgspec.msgpack.Decoder(StoredDelivery).decode
@@ -115,28 +117,35 @@ class Backlog(msgspec.Struct):
     lag: int = 0
     lag_max: int = 0  # of one group
     leased: int = 0  # messages that clients process now
-    oldest_ms: int = 0  # when the oldest message was created that is not acknowledged; 0: there is none
+    # when the oldest message was created that is not acknowledged; 0: there is none
+    oldest_ms: int = 0
     tasks: int = 0  # that have not ended
     questions: int = 0  # tasks that wait for their caller
     paused: int = 0  # tasks whose replay does not match their journal
     asking: dict[int, int] = {}  # by mailbox id: these tasks; of MAILBOXES_MAX mailboxes
-    dead_letters: dict[int, int] = {}  # by mailbox id: the messages in dead-letter mailboxes, as above
-    held: dict[int, int] = {}  # by mailbox id: messages that wait for a review, as far as the walk of unread.py has found them
-    unread: dict[int, int] = {}  # by mailbox id: the number of messages in each mailbox that no group has read
+    # by mailbox id: the messages in dead-letter mailboxes, as above
+    dead_letters: dict[int, int] = {}
+    # by mailbox id: messages that wait for a review, as far as the walk of unread.py has found them
+    held: dict[int, int] = {}
+    # by mailbox id: the number of messages in each mailbox that no group has read
+    unread: dict[int, int] = {}
     failed: dict[int, int] = {}  # by mailbox id: tasks that have failed, while they are kept
-    task_letters: dict[int, int] = {}  # by the id of a dead-letter mailbox: those of these tasks that have sent it a letter
+    # by the id of a dead-letter mailbox: those of these tasks that have sent it a letter
+    task_letters: dict[int, int] = {}
     stuck: dict[int, int] = {}  # by mailbox id: tasks that need a person, see stuck.py
     causes: dict[int, str] = {}  # by mailbox id: the code of their reason
     holdings: dict[int, Holding] = {}  # by mailbox id: what its workers wait for, see deadlocks.py
     almost_full: dict[int, int] = {}  # by mailbox id: the percentage of its limit, see fullness.py
     quotas: dict[str, QuotaNeed] = {}  # by owner; each broker knows only its part
-    public: dict[int, str] = {}  # by mailbox id: the addresses of the public mailboxes that /backlogz can list
+    # by mailbox id: the addresses of the public mailboxes that /backlogz can list
+    public: dict[int, str] = {}
     sent: int = 0  # messages since the start of the broker, as the next two
     delivered: int = 0
     acknowledged: int = 0
     mailboxes: int = 0
     clients: int = 0
-    groups: list[GroupLag] = []  # those with the largest lag; only in the result of `LagReporter.report`
+    # those with the largest lag; only in the result of `LagReporter.report`
+    groups: list[GroupLag] = []
 
     @property
     def ready(self) -> int:
@@ -166,7 +175,8 @@ def total_backlog(reports: Sequence[Backlog]) -> Backlog:
         # One count for each mailbox, and no sum: several brokers can count the same dead-letter mailbox.
         for name in _BY_MAILBOX:
             getattr(total, name).update(getattr(report, name))
-        task_letters += Counter(report.task_letters)  # each broker knows the letters of its own tasks
+        # each broker knows the letters of its own tasks
+        task_letters += Counter(report.task_letters)
         total.groups += report.groups
         for owner, need in report.quotas.items():
             of_others = total.quotas[owner].needed_bytes if owner in total.quotas else 0
@@ -187,7 +197,8 @@ class _Lag(NamedTuple):
     """One group. Groups are compared by the first fields."""
 
     lag: int
-    oldest_ms: int  # when the oldest message was created that is not acknowledged; 0: unknown, or there is none
+    # when the oldest message was created that is not acknowledged; 0: unknown, or there is none
+    oldest_ms: int
     mailbox: int
     group: str
     address: bytes
@@ -199,14 +210,17 @@ class LagReporter:
     def __init__(self, store: Store, clock: Clock, partitions: Callable[[], Iterable[Partition]] = tuple) -> None:
         """`partitions`: for their leases and waiting tasks."""
         self.changed = ChangedRows()  # since the beginning of the round. The owner adds each commit
-        self._stored: tuple[object, Backlog] = None, Backlog()  # the sums of the rows, and what they depend on besides commits
+        # the sums of the rows, and what they depend on besides commits
+        self._stored: tuple[object, Backlog] = None, Backlog()
         self._partitions = partitions
         self.backlog = Backlog()  # of the last complete round
-        self.is_disk_full = False  # at the last step. Heartbeats contain it, and continue when the store is closed
+        # at the last step. Heartbeats contain it, and continue when the store is closed
+        self.is_disk_full = False
         self._sums = Backlog()
         self._submitted: dict[int, Sample] = {}  # by mailbox id, from the same rows as `_stored`
         self._asking: dict[int, Sample] = {}  # the same
-        self._lagging: set[int] = set()  # the same: the mailboxes with a message that a group may have leased
+        # the same: the mailboxes with a message that a group may have leased
+        self._lagging: set[int] = set()
         self._watchlist = Watchlist(store)
         self._letters = LetterCounts(store, self._definition)
         self._period = -1.0  # of REREAD_S, in which idle mailboxes were last read
@@ -231,7 +245,7 @@ class LagReporter:
                 each.mailbox, shown, each.group, each.lag, max(0, now_ms - each.oldest_ms) if each.oldest_ms else 0
             )
             for each, shown in self._worst if each.mailbox >> SEQUENCE_BITS in self._served
-        ]  # fmt: skip
+        ]
 
     def report(self) -> Backlog:
         """The backlog with its largest groups."""
@@ -297,7 +311,8 @@ class LagReporter:
         yield from self._watchlist.read(Table.GROUP, self._visit)
         yield from self._watchlist.read(Table.TASK_ORDER, self._count_task)
         yield from self._letters.count(self._sums.dead_letters, MAILBOXES_MAX)
-        self._watchlist.add(pack_u64(each.mailbox) for each in self._lags)  # the list can have groups without a lag
+        # the list can have groups without a lag
+        self._watchlist.add(pack_u64(each.mailbox) for each in self._lags)
 
     def _select(self) -> None:
         """Choose the mailboxes of this round."""

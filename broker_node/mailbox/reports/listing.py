@@ -19,7 +19,8 @@ class Search(msgspec.Struct, array_like=True):
 
     text: str = ""  # a part of the address, in the form of `str.casefold`
     is_of_all: bool = False  # also private mailboxes: see search.py
-    task_states: frozenset[str] = frozenset()  # of all mailboxes, those with a task in one of these states
+    # of all mailboxes, those with a task in one of these states
+    task_states: frozenset[str] = frozenset()
     rows_left: int = QUERY_SCAN_MAX  # that this broker may still read for the page
     having: str = ""  # of all mailboxes, those that have this: see having.py
     pattern: bytes = b""  # of the addresses: see patterns.py
@@ -32,14 +33,17 @@ class Search(msgspec.Struct, array_like=True):
 class Page(NamedTuple):
     """A request for a page of mailboxes."""
 
-    after: bytes  # where the previous page ended; empty for the first page. Only the component that replies can read it
+    # where the previous page ended; empty for the first page. Only the component that replies can
+    # read it
+    after: bytes
     prefix: bytes  # of the addresses
     limit: int
     full: bool  # all fields of each mailbox, not only its address, description and TTL
     owner: int = 0  # the id of the connection that requests the page
     account: str = ""  # the user or network of this connection
     search: Search | None = None  # None: the public mailboxes
-    slot: int | None = None  # in a cluster, lists are ordered by slot, so that their positions are valid for any shards
+    # in a cluster, lists are ordered by slot, so that their positions are valid for any shards
+    slot: int | None = None
 
 
 # Called once, perhaps immediately: (error or None, mailboxes, `after` of the next page: empty at the end).

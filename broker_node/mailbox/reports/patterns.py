@@ -59,6 +59,7 @@ def _chunks(store: Store, page: Page) -> Iterator[list[Row]]:
 def _is_listed(definition: Definition, address: bytes, search: Search) -> bool:
     if address.startswith(b"$"):  # streams and hidden mailboxes
         return False
-    if definition.is_for_dead_letters and search.pattern.endswith((b"*", b">")):  # a consumer would get its failures again
+    # a consumer would get its failures again
+    if definition.is_for_dead_letters and search.pattern.endswith((b"*", b">")):
         return False
     return definition.public or (search.is_of_all and bool(definition.agent or not definition.owner_hash))

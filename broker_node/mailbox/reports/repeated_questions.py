@@ -12,7 +12,8 @@ from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from mq9.protocol.task_states import ASKING
 
 REPEATS: Final = 3  # a person can also give two wrong answers in a row
-_EVENTS_MAX: Final = 10 * REPEATS  # each round has an answer, an attempt and a question, and perhaps progress
+# each round has an answer, an attempt and a question, and perhaps progress
+_EVENTS_MAX: Final = 10 * REPEATS
 _steps: Final = msgspec.json.Decoder(Step)
 
 

@@ -22,7 +22,8 @@ CODES: Final = (
 )  # each can cause the later ones
 REPEATED_QUESTION: Final = "repeated_question"
 STUCK_AFTER_MS: Final = 3000  # a worker needs a moment to start, or to connect again
-_SAMPLE: Final = 8  # of the tasks with the latest change, which may keep failing, and as many with the oldest one
+# of the tasks with the latest change, which may keep failing, and as many with the oldest one
+_SAMPLE: Final = 8
 
 
 class Stuck(NamedTuple):

@@ -27,7 +27,8 @@ UNREAD_MS: Final = 3_600_000
 MAILBOXES_MAX: Final = 1000  # that are reported
 ROUND_S: Final = 60.0  # minimum time from the beginning of one round to the next
 REST: Final = 100  # after a round, the walk rests so many times as long as it has worked
-REDRIVE_GROUP: Final = b"mq9-redrive"  # returns dead letters when a person asks for it, so it does not count as a reader
+# returns dead letters when a person asks for it, so it does not count as a reader
+REDRIVE_GROUP: Final = b"mq9-redrive"
 _ROWS_PER_TICK: Final = 300
 _OF_COPIES: Final = ("mq9-dead-letter-*", "mq9-to", "mq9-original-id")
 
@@ -43,7 +44,8 @@ class UnreadMailboxes:
     def __init__(self, store: Store, clock: Clock, has_archive: Callable[[int, bytes], bool]) -> None:
         """`has_archive(id, address)`: whether a mailbox keeps its messages for years."""
         self.found: dict[int, int] = {}  # by mailbox id: its messages
-        self.letters: dict[int, bool] = {}  # by id, the mailboxes with dead letters: whether these wait for a review
+        # by id, the mailboxes with dead letters: whether these wait for a review
+        self.letters: dict[int, bool] = {}
         self.watchlist = Watchlist(store)  # the owner adds the mailboxes that change
         self._store = store
         self._clock = clock

@@ -27,7 +27,7 @@ from mq9.protocol.task_states import ASKING, TaskState
 CODES: Final = (
     "answer", CHILDREN, SIGNAL, SLEEP, PAUSED, "delayed", "retry", "moving", "key_in_use", "rate_limit", "queued", "workers_busy",
     "no_worker", "old_worker", "missing_grant", "webhook_failing",
-)  # fmt: skip
+)
 _GROUPS_MAX: Final = 100  # among which the group of a new task is searched
 
 Reason = dict[str, Any]  # `code`, `text`, and the fields of the code
@@ -83,7 +83,8 @@ class Reasons:
         self._partition, self._mailbox, self._is_receiver = partition, mailbox, is_receiver
         self._clock = partition.mailboxes.clock
         self._workers: dict[Group, _Workers] = {}
-        self._holders: dict[Group, dict[bytes, int]] = {}  # by the digest of a key: a message that has a place
+        # by the digest of a key: a message that has a place
+        self._holders: dict[Group, dict[bytes, int]] = {}
         if not mailbox.groups_loaded:
             partition.fetcher.groups.load(mailbox)
         self._asking = {poll.params.group for poll in responding_polls(mailbox)}
@@ -160,7 +161,8 @@ class Reasons:
             count = task.head.family.open_children if task.head.family is not None else 0
             return _for_children(task.head, count) if count else None
         if delivery is not None and delivery.state == DELAYED and delivery.due_ms > self._clock.wall_ms():
-            if task.head.attempts and task.head.attempts[-1].outcome is TaskState.WORKING:  # its worker has postponed it
+            # its worker has postponed it
+            if task.head.attempts and task.head.attempts[-1].outcome is TaskState.WORKING:
                 return self._until(
                     SLEEP, f"waits ({task.head.reason}) until" if task.head.reason else "waits until", delivery.due_ms
                 )

@@ -18,7 +18,8 @@ MAILBOXES_MAX: Final = 10_000  # of one round. Sorting more of them would delay 
 SEEK_ROWS: Final = 5  # one lookup in the store takes as long as reading this many rows
 _CHUNK: Final = 250
 _mailbox_of: Final = itemgetter(slice(8))
-_STATE, _GROUP, _TASK_ORDER, _MAILBOX = Table.STATE, Table.GROUP, Table.TASK_ORDER, Table.MAILBOX  # members of enums are slow
+# members of enums are slow
+_STATE, _GROUP, _TASK_ORDER, _MAILBOX = Table.STATE, Table.GROUP, Table.TASK_ORDER, Table.MAILBOX
 
 KeyRange = tuple[bytes, bytes]  # start and stop
 
@@ -62,7 +63,8 @@ class Watchlist:
     """The mailboxes of one report. A round calls `begin`, and then `read` for each table."""
 
     def __init__(self, store: Store) -> None:
-        self.selected: list[bytes] | None = None  # the STATE keys of this round, in order; None: all mailboxes
+        # the STATE keys of this round, in order; None: all mailboxes
+        self.selected: list[bytes] | None = None
         self._store = store
         self._next: set[bytes] = set()
         self._needs_all = True

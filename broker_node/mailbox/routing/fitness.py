@@ -11,7 +11,8 @@ from broker_node.registry.fit.query import Candidate, Fit, FitQuery, OnFit
 from broker_node.registry.visibility import PUBLIC, Patterns, Rule
 from mq9.protocol.routing import Routing
 
-_CONFIDENCE_LOSS_MAX: Final = 0.05  # permits a reworded card; the agent that has set the bar may be gone
+# permits a reworded card; the agent that has set the bar may be gone
+_CONFIDENCE_LOSS_MAX: Final = 0.05
 
 FindFit = Callable[[FitQuery, OnFit], None]
 

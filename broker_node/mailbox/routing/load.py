@@ -34,7 +34,8 @@ class Load(msgspec.Struct, array_like=True, frozen=True):
     has_workers: bool = False
     newest: tuple[int, int] = (0, 0)  # the time and the id of its latest message
     has_id: bool = False  # it has stored a message with the idempotency id
-    refusal: tuple[str, str] | None = None  # the code and the text of the error that a message would get
+    # the code and the text of the error that a message would get
+    refusal: tuple[str, str] | None = None
     held_ms: int = 0  # a task keeps the idempotency id at least so much longer
 
 

@@ -21,7 +21,8 @@ def should_leave(choice: Choice, here: Load, other: Load) -> bool:
     if here.has_workers:
         return other.has_workers and not choice.conversation and 2 * other.backlog + 1 < here.backlog
     is_patient = bool(choice.conversation) or choice.routing.reason == Reason.WAIT_FOR_OFFLINE
-    return other.has_workers or not is_patient  # an agent that polls is invisible between its requests
+    # an agent that polls is invisible between its requests
+    return other.has_workers or not is_patient
 
 
 def moved(choice: Choice, mailbox: str, *, is_rejected: bool) -> Choice:

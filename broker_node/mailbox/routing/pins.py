@@ -31,7 +31,8 @@ from mq9.limits import CONVERSATION_AGENTS_MAX, CONVERSATION_PIN_S
 PIN: Final = b"$mq9.IN.ROUTING.PIN"
 PERMANENT: Final = 0  # a holder that never withdraws
 _HOLDERS_MAX: Final = 8  # further ones count as PERMANENT
-_RENEWAL_MS: Final = 3_600_000  # the pin of a conversation stays so much longer, so that most of its messages write nothing
+# the pin of a conversation stays so much longer, so that most of its messages write nothing
+_RENEWAL_MS: Final = 3_600_000
 _RECHECK_MS: Final = 60_000  # if the mailbox of a task does not reply
 _ARRIVAL_MS: Final = (
     2 * _RECHECK_MS
@@ -45,8 +46,10 @@ class Pin(msgspec.Struct, array_like=True, frozen=True):
     until_ms: int = 0
     choice: Choice | None = None  # this field and the next one: for an id
     holders: frozenset[int] = frozenset()  # the requests that may have stored their message
-    agents: tuple[tuple[bytes, str], ...] = ()  # of a conversation, the latest first: the digest of a need, and a mailbox
-    identity: bytes = b""  # the chosen msg_id of a task, with its owner: the pin stays while its mailbox keeps this id
+    # of a conversation, the latest first: the digest of a need, and a mailbox
+    agents: tuple[tuple[bytes, str], ...] = ()
+    # the chosen msg_id of a task, with its owner: the pin stays while its mailbox keeps this id
+    identity: bytes = b""
 
 
 class PinRequest(msgspec.Struct, array_like=True, frozen=True, tag=True):

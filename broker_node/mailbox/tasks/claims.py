@@ -41,7 +41,8 @@ class Claims:
         self._mailboxes = mailboxes
         self._store = store
         self._transfers = transfers
-        self._by_task: OrderedDict[tuple[bytes, bytes], dict[bytes, int]] = OrderedDict()  # the least recently used first
+        # the least recently used first
+        self._by_task: OrderedDict[tuple[bytes, bytes], dict[bytes, int]] = OrderedDict()
         self._count = 0
 
     def claim(self, mailbox: Mailbox, task: Task, model_calls: int, done: OnUsage) -> None:

@@ -25,7 +25,8 @@ from mq9.protocol.message import Fetched
 from mq9.protocol.options import SendOptions
 from mq9.protocol.task_states import TaskState
 
-_RERUN_PAUSE_MS: Final = 5000  # then a subtask that runs again looks once more whether its clean-up has ended
+# then a subtask that runs again looks once more whether its clean-up has ended
+_RERUN_PAUSE_MS: Final = 5000
 
 
 class Cleanups:

@@ -131,7 +131,8 @@ class Eviction:
                 yield _TASK_ROWS + rows
                 rows = self._trim_next(mailbox, task)
             self._mailboxes.counters.unread_tasks_evicted += rank is Rank.UNREAD
-            if self._tasks.ranking.rank(mailbox, task) is Rank.NEEDED:  # the latest turn of a conversation
+            # the latest turn of a conversation
+            if self._tasks.ranking.rank(mailbox, task) is Rank.NEEDED:
                 self._store.stage(mailbox, task, None)
             else:
                 rows += self._evict(mailbox, task)

@@ -41,7 +41,8 @@ class StoredParts(msgspec.Struct, array_like=True, frozen=True):
     steps: list[int]  # for each part: its number minus that of the part before
     lengths: list[int]  # and its bytes
     labels: list[tuple[str, str, str]]
-    runs: list[tuple[int, int]]  # an index in `labels`, and how many consecutive parts have it; empty without labels
+    # an index in `labels`, and how many consecutive parts have it; empty without labels
+    runs: list[tuple[int, int]]
 
 
 class JoinedParts:
@@ -52,7 +53,8 @@ class JoinedParts:
     def __init__(self) -> None:
         self.numbers = array("q")
         self._data = bytearray()
-        self._positions = array("q", (0,))  # where each part begins, and where the last one ends; `_data` begins at the first
+        # where each part begins, and where the last one ends; `_data` begins at the first
+        self._positions = array("q", (0,))
         self._labels: list[Label] = []
         self._shared: dict[Label, Label] = {}  # equal labels are one object
         self._uses: Counter[Label] = Counter()

@@ -11,7 +11,8 @@ from broker_node.mailbox.tasks.steps import Step
 from broker_node.mailbox.tasks.task_store import Task, TaskStore
 from broker_node.mailbox.tasks.wait_terms import Wait
 
-_REPLY_MS: Final = 60_000  # a worker counts its pause from the reply to its failure, which a failover can delay
+# a worker counts its pause from the reply to its failure, which a failover can delay
+_REPLY_MS: Final = 60_000
 
 
 def note_backoffs(task: Task, steps: list[Step]) -> None:

@@ -33,7 +33,8 @@ _ROW_BYTES: Final = 64  # of each label, about
 _WINDOW_MS: Final = TASK_DEDUP_WINDOW_S * 1000
 _STEP, _IDENTITY, _TAG = Table.STEP, bytes((StepRow.IDENTITY,)), bytes((StepRow.TAG,))
 _INVISIBLE: Final = "\N{BYTE ORDER MARK}\N{ZERO WIDTH SPACE}"  # but no white space for `str.strip`
-_is_generated: Final = re.compile(rb"[12][0-9a-f]{22}0[0-9a-f]{7}").fullmatch  # a time, a random number and a counter
+# a time, a random number and a counter
+_is_generated: Final = re.compile(rb"[12][0-9a-f]{22}0[0-9a-f]{7}").fullmatch
 
 
 class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -34,7 +34,8 @@ class Rank(IntEnum):
     STEPS = 0  # it has completed, and has steps, signals or live output
     READ = 1  # its caller has read the result
     UNREAD = 2  # also a task that can be retried, and the latest turn of a conversation
-    NEEDED = 3  # by its parent, its clean-up or its conversation, or as the way to its next agent. It stays
+    # by its parent, its clean-up or its conversation, or as the way to its next agent. It stays
+    NEEDED = 3
     TOMBSTONE = 4  # it is evicted
 
 
@@ -49,9 +50,11 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 class Ledger(msgspec.Struct, array_like=True):
     """The sums of the entries. Stored as a msgpack array: append fields with defaults."""
 
-    tasks: list[int] = msgspec.field(default_factory=lambda: [0] * len(Rank))  # this field and the next: by rank
+    # this field and the next: by rank
+    tasks: list[int] = msgspec.field(default_factory=lambda: [0] * len(Rank))
     sizes: list[int] = msgspec.field(default_factory=lambda: [0] * len(Rank))
-    position: bytes | None = b"\xff" * 9  # of the scan for older tasks: a TASK_ORDER key without the mailbox; None: complete
+    # of the scan for older tasks: a TASK_ORDER key without the mailbox; None: complete
+    position: bytes | None = b"\xff" * 9
     has_lost_tombstones: bool = False
 
 

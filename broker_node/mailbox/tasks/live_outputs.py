@@ -46,7 +46,8 @@ class LiveOutputs:
         self._hooks = hooks
         self._counters = counters
         self._entries: dict[_MailboxKey, dict[bytes, _Entry]] = {}  # by mailbox and task
-        self._order: dict[str, OrderedDict[_Entry, None]] = {}  # by account, the least recently changed first
+        # by account, the least recently changed first
+        self._order: dict[str, OrderedDict[_Entry, None]] = {}
 
     def _find(self, mailbox: Mailbox, task: bytes) -> _Entry | None:
         entries = self._entries.get(_key(mailbox))

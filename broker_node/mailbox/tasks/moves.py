@@ -54,10 +54,12 @@ class Moves:
     def begin(self, mailbox: Mailbox, task: Task) -> None:
         """The time of the agent here is over."""
         choice = task.head.opening.choice
-        if choice is None and self._is_for_capability(mailbox, task):  # release 0.6 has listed agents that may not fit
+        # release 0.6 has listed agents that may not fit
+        if choice is None and self._is_for_capability(mailbox, task):
             self._stay(mailbox, task)
             return
-        task.head.start_by_ms = self._clock.wall_ms() + _RETRY_MS  # in case this process ends before the move
+        # in case this process ends before the move
+        task.head.start_by_ms = self._clock.wall_ms() + _RETRY_MS
         self._store.change(mailbox, task, None)
         if choice is None or choice.is_ordered:
             self._move(mailbox, task)
@@ -190,4 +192,4 @@ class Moves:
             )
             for tier, msg_id in task.head.messages
             if (each := self._writer.fetcher.reader.read(mailbox, tier, msg_id, now_ms)) is not None
-        ]  # fmt: skip
+        ]

@@ -103,7 +103,8 @@ class DropCopies(Note, frozen=True, tag=21):
     source: bytes = b""  # this field and the next: the mailbox and the messages of the task
     original_ids: tuple[int, ...] = ()
     are_subtasks: bool = False  # the data are its freed children, and not messages
-    msg_id: bytes = b""  # of the task: release 0.6 has left no other name on the copy of a delayed message
+    # of the task: release 0.6 has left no other name on the copy of a delayed message
+    msg_id: bytes = b""
 
 
 decode_note: Final = msgspec.msgpack.Decoder(

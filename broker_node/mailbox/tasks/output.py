@@ -23,7 +23,8 @@ QUESTION: Final = "question"
 
 _OUTPUT_BYTES: Final = 2048  # the objects of an empty output
 _PART_BYTES: Final = 160  # the objects of a single part, without its JSON
-_PAGE_BYTES: Final = 2 * OUTPUT_TEXT_BYTES_MAX  # of labelled items in one reply: with alternating labels, each token is an item
+# of labelled items in one reply: with alternating labels, each token is an item
+_PAGE_BYTES: Final = 2 * OUTPUT_TEXT_BYTES_MAX
 _TYPED: Final = Label("typed")  # marks the place of a part of another type in the text
 
 
@@ -53,7 +54,8 @@ class Item(msgspec.Struct):
     type: str | msgspec.UnsetType = msgspec.UNSET
     source: str | msgspec.UnsetType = msgspec.UNSET
     id: str | msgspec.UnsetType = msgspec.UNSET
-    label: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET  # of a sealed task, instead of these three
+    # of a sealed task, instead of these three
+    label: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True):

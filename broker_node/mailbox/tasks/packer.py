@@ -41,7 +41,8 @@ class Packer:
     def pack_next(self, mailbox: Mailbox, task: Task) -> int:
         """One round. Returns the work for the reclaimer, in rows."""
         head, size_bytes = task.head, 0
-        head.check_ms = max(head.check_ms, self._mailboxes.clock.wall_ms() + 1)  # not the time of the row that is being deleted
+        # not the time of the row that is being deleted
+        head.check_ms = max(head.check_ms, self._mailboxes.clock.wall_ms() + 1)
         with mailbox.backend.commit.atomic():
             if head.is_trimmed or not mailbox.backend.is_writable:
                 head.pack_after = None

@@ -28,8 +28,10 @@ from mq9.features import EVICTED_TASKS
 from mq9.limits import BALLAST_BYTES, EVICT_FRACTION, RECLAIM_PER_TICK, TRIM_FRACTION, UNREAD_FRACTION
 
 _WATERMARKS: Final = ((Rank.STEPS, TRIM_FRACTION), (Rank.READ, EVICT_FRACTION))
-_SPARE: Final = 16  # a round frees a sixteenth of each mailbox on a full disk, and keeps as much of a quota free
-_AHEAD: Final = 1024  # a request frees this part of the limit more than it needs, so that the next ones find room
+# a round frees a sixteenth of each mailbox on a full disk, and keeps as much of a quota free
+_SPARE: Final = 16
+# a request frees this part of the limit more than it needs, so that the next ones find room
+_AHEAD: Final = 1024
 _ROUND_S: Final = 1.0  # between two visits of all mailboxes with tasks
 _MAILBOXES_PER_TURN: Final = 32
 _MAILBOX_ROWS: Final = 10  # a mailbox that is not in memory takes as long as this many rows
@@ -47,8 +49,10 @@ class Pressure:
         self._position = b""  # of the round: the next TASK_ORDER row; empty: between two rounds
         self._next_round_s = 0.0
         self._has_more = False  # a mailbox of this round has not freed all that it should
-        self._unread: Counter[str] = Counter()  # by account: the bytes of the rank UNREAD in this round
-        self._reported: Counter[str] = Counter()  # the same of the last round, as the quotas have it
+        # by account: the bytes of the rank UNREAD in this round
+        self._unread: Counter[str] = Counter()
+        # the same of the last round, as the quotas have it
+        self._reported: Counter[str] = Counter()
 
     def close(self) -> None:
         """The tasks of this partition do not count for the quotas any more."""
@@ -62,12 +66,14 @@ class Pressure:
             return True
         for key in mailbox.backend.store.keys(Table.TASK_ORDER, *mailbox_range(mailbox.id), 1):
             latest = mailbox.staged.tasks.get(unpack_task_order_key(key)[1])
-            return latest is None or not latest.is_deleted  # without a task, nothing would remove a new ledger
+            # without a task, nothing would remove a new ledger
+            return latest is None or not latest.is_deleted
         return False
 
     def _free(self, mailbox: Mailbox, goal: Goal) -> int:
         work = self._eviction.free(mailbox, goal)
-        mailbox.backend.count_bytes(mailbox)  # or the next mailbox of the account would free the same bytes again
+        # or the next mailbox of the account would free the same bytes again
+        mailbox.backend.count_bytes(mailbox)
         return work
 
     # --- For a request without room -------------------------------------------------------------------------------
@@ -185,7 +191,8 @@ class Pressure:
                 work += self._relieve_unread(mailbox)
                 self._unread[account] += ledger_of(mailbox).sizes[Rank.UNREAD]
         is_disk_full = not mailbox.backend.is_writable or self._mailboxes.full_accounts.get(account) == "STORAGE_FULL"
-        if is_disk_full and mailbox.backend.store.stat().disk_free_bytes > BALLAST_BYTES:  # the ledger needs space first
+        # the ledger needs space first
+        if is_disk_full and mailbox.backend.store.stat().disk_free_bytes > BALLAST_BYTES:
             work += self._shrink(mailbox, Goal(mailbox.size_bytes // _SPARE, mailbox.size_bytes, Rank.READ))
         return work
 

@@ -53,7 +53,8 @@ class Ranking:
         is_done = head.state is TaskState.COMPLETED and not _is_latest_turn(mailbox, task)
         if is_done and head.can_trim:
             return Rank.STEPS
-        is_lost_history = _is_latest_turn(mailbox, task) and not head.can_trim  # the next turn must learn of the loss
+        # the next turn must learn of the loss
+        is_lost_history = _is_latest_turn(mailbox, task) and not head.can_trim
         if is_lost_history or self.is_needed(mailbox, task):
             return Rank.NEEDED
         return Rank.READ if is_done and (head.read_ms or head.is_released) else Rank.UNREAD
@@ -70,7 +71,8 @@ class Ranking:
     def _next_check_ms(self, head: TaskHead) -> int:
         """The intervals grow with the age of the task."""
         now_ms, entry = self._mailboxes.clock.wall_ms(), head.entry
-        if not (head.has_parent or head.cleanup):  # the other reasons end with a change of this task
+        # the other reasons end with a change of this task
+        if not (head.has_parent or head.cleanup):
             return 0
         if entry is None or entry.rank is not Rank.NEEDED:
             return max(now_ms + 1, head.updated_ms + _CHECK_MS_MIN)

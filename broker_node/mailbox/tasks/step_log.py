@@ -38,21 +38,26 @@ class StepLog(msgspec.Struct, array_like=True):
 
     id: int = msgspec.field(default_factory=lambda: secrets.randbits(63))
     last: int = 0  # the highest number that a step has had
-    ranges: list[tuple[int, int]] = []  # the first and the last number of the steps that no retry has dropped
+    # the first and the last number of the steps that no retry has dropped
+    ranges: list[tuple[int, int]] = []
     round: int = 0  # retries that have discarded work
     retried_at: int = 0  # `last` at the latest retry
     cleanup: int = 0  # the number of its first step of the kind `cleanup`; 0: it has none
     overdraft_bytes: int = 0  # only release 0.6 uses it
     signals: int = 0  # their number
-    continuation: tuple[int, int] | None = None  # tier and id of the message from waits.py, until it is processed
+    # tier and id of the message from waits.py, until it is processed
+    continuation: tuple[int, int] | None = None
     usage: Usage | None = None  # of all its steps, also of those that a retry has dropped
-    size_bytes: int = 0  # of its steps and signals with their objects, about; 0 in a log of release 0.6
+    # of its steps and signals with their objects, about; 0 in a log of release 0.6
+    size_bytes: int = 0
     has_checkpoint: bool = False
     is_trimmed: bool = False  # `trim_log` has removed rows
     trimmed_signals: int = 0
     journal: int = 0  # the format of its steps, which a worker must know
-    refused: tuple[str, ...] = ()  # the worker versions that have paused the task at its current message
-    saved_at: int = 0  # `last` at the latest snapshot that has freed rows; 0: the steps are complete
+    # the worker versions that have paused the task at its current message
+    refused: tuple[str, ...] = ()
+    # `last` at the latest snapshot that has freed rows; 0: the steps are complete
+    saved_at: int = 0
     freed_signals: int = 0
 
     @property
@@ -76,7 +81,8 @@ class StepLog(msgspec.Struct, array_like=True):
 
 def drop_steps(mailbox: Mailbox, log: StepLog, number: int, now_ms: int) -> None:
     """Drop the step with this number and all later ones, in an atomic block that then stages the task."""
-    for first, last in log.ranges:  # the rows between them may wait for their deletion too, and must not count twice
+    # the rows between them may wait for their deletion too, and must not count twice
+    for first, last in log.ranges:
         if last >= number:
             _plan(mailbox, step_key(mailbox.id, StepRow.STEP, log.id, max(first, number)), last, now_ms)
     log.ranges = [(first, min(last, number - 1)) for first, last in log.ranges if first < number]
@@ -154,7 +160,8 @@ def _delete_page(mailboxes: Mailboxes, mailbox: Mailbox, start: bytes, last: int
     rows = backend.store.scan(Table.STEP, start, start[:-8] + pack_u64(last + 1), limit, STEP_PAGE_BYTES)
     keys = [key for key, _ in rows]
     size_bytes = sum([len(row) for _, row in rows])
-    if start[8] == StepRow.SIGNAL_ID:  # `expire_signal_id` and `drop_log` can name the same row in one commit
+    # `expire_signal_id` and `drop_log` can name the same row in one commit
+    if start[8] == StepRow.SIGNAL_ID:
         size_bytes = sum([len(read_row(mailbox, Table.STEP, key) or b"") for key in keys])
         stage_rows(mailbox, {(Table.STEP, key): None for key in keys})
     else:
@@ -162,7 +169,8 @@ def _delete_page(mailboxes: Mailboxes, mailbox: Mailbox, start: bytes, last: int
     for key in keys if objects.has_links(mailbox) else ():
         objects.release(mailbox, step_link_key(key))
     mailbox.resize(-size_bytes)
-    mailbox.after_ack_commit(ignore_result)  # so the mailbox returns to its stored size after a failure
+    # so the mailbox returns to its stored size after a failure
+    mailbox.after_ack_commit(ignore_result)
     has_more = len(rows) == limit or size_bytes >= STEP_PAGE_BYTES
     return len(rows), unpack_u64(keys[-1][-8:]) if has_more else last
 

@@ -224,7 +224,8 @@ class Subtasks:
                 if node.parent != head.opening.node:
                     continue
                 send = partial(self._transfers.send_note, mailbox.backend, mailbox.address, node.address)
-                if node.state is not TaskState.COMPLETED:  # one that has failed may run again, with its report on the way
+                # one that has failed may run again, with its report on the way
+                if node.state is not TaskState.COMPLETED:
                     send(Cancel(node.task, f"its parent has ended: {head.state}"))
                 elif _releases_children(head):
                     send(Dismiss(node.task, "", is_released=True))
@@ -326,6 +327,7 @@ def _merged(node: Node, old: Node | None) -> Node:
         parent_rerun_id=old.parent_rerun_id,
         usage=node.usage or old.usage,
     )
-    if node.question_id and node.question_id == old.question_id and not node.question:  # other branches run
+    # other branches run
+    if node.question_id and node.question_id == old.question_id and not node.question:
         node = replace(node, question=old.question, ask=old.ask)
     return node

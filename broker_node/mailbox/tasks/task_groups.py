@@ -56,12 +56,14 @@ class GroupHead(msgspec.Struct, array_like=True):
     position: int = 0  # the index at which the next step begins
     due_ms: int = 0  # the time in the EXPIRY row; 0: there is none
     questions: int = 0  # the number of the latest question
-    listed: int = 0  # tasks from this index on can have a question without a row, from an earlier release
+    # tasks from this index on can have a question without a row, from an earlier release
+    listed: int = 0
     account: str | None = None  # that has created it; while it has no task, it counts in unused.py
     of_subtasks: int = 0  # how many of the latest questions are those of descendants
     reruns: int = 0  # ends that are void, because their tasks have run again
     changed_ms: int = 0  # its expiry counts from this time; 0 in a head of release 0.6
-    evicted: int = 0  # tasks. Their rows here serve only deduplication, and do not count toward a limit
+    # tasks. Their rows here serve only deduplication, and do not count toward a limit
+    evicted: int = 0
 
     @property
     def end_rows(self) -> int:
@@ -376,7 +378,8 @@ class TaskGroups:
         with mailbox.backend.commit.atomic():
             if head.ends < head.sent:
                 return self._cancel_next(mailbox, group, head, now_ms)
-            if not head.is_expired and head.changed_ms and _expiry_ms(mailbox, head) > now_ms:  # `task_keep` has grown
+            # `task_keep` has grown
+            if not head.is_expired and head.changed_ms and _expiry_ms(mailbox, head) > now_ms:
                 self._put(mailbox, group, head, {}, _expiry_ms(mailbox, head))
                 return 1
             return self._delete_next(mailbox, group, head, now_ms)
@@ -385,7 +388,8 @@ class TaskGroups:
         """All MEMBER rows are in the store, because the cancellation is."""
         members = list(self._next_members(mailbox, group, head.position, _STEP_TASKS))
         head.position = members[-1][0] + 1 if len(members) == _STEP_TASKS else head.count
-        if not members:  # a row is damaged. The group expires when the remaining tasks have ended in another way
+        # a row is damaged. The group expires when the remaining tasks have ended in another way
+        if not members:
             self._put(mailbox, group, head, {}, 0)
             return 1
         self._put(mailbox, group, head, {}, now_ms + 1)

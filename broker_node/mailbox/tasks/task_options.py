@@ -15,7 +15,8 @@ from mq9.protocol.priority import tier_of
 
 _INHERITED: Final = headers_with(Trait.INHERITED)
 
-TaskOptions = dict[bytes, bytes]  # the values of headers, by their names in lower case and without `mq9-`
+# the values of headers, by their names in lower case and without `mq9-`
+TaskOptions = dict[bytes, bytes]
 
 
 def options_in(header: bytes) -> TaskOptions:
@@ -28,7 +29,8 @@ def inherit(task: TaskOptions, options: SendOptions, header: bytes) -> tuple[Sen
 
     An option of the task replaces that of the message. Only tags are joined, because the content policy can have added some.
     """
-    options = options._replace(ttl_ms=0)  # the task has the deadline; a message must not expire before those after it
+    # the task has the deadline; a message must not expire before those after it
+    options = options._replace(ttl_ms=0)
     if not task:
         return options, header
     if b"priority" in task:

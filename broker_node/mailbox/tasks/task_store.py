@@ -102,7 +102,8 @@ class Attempt(msgspec.Struct, array_like=True, gc=False):
 
     def on_event(self, event: TaskEvent, generation: int) -> None:
         """The task has a new event, and no later attempt. One that has ended with a wait stays as it is."""
-        if event.state is _WORKING and self.outcome is not _WORKING:  # also if an expired lease continues
+        # also if an expired lease continues
+        if event.state is _WORKING and self.outcome is not _WORKING:
             self.started_ms, self.outcome = self.started_ms or event.time_ms, None
         elif self.outcome is None:
             self.ended_ms, self.outcome, self.generation = event.time_ms, event.state, generation
@@ -138,9 +139,11 @@ class Family(msgspec.Struct, array_like=True):
 
     descendants: int = 0
     open_children: int = 0
-    questions: int = 1  # the number of the latest one in its tree; 1 is for a question from an earlier release
+    # the number of the latest one in its tree; 1 is for a question from an earlier release
+    questions: int = 1
     asked: dict[int, int] = {}  # the numbers of the open ones by node, the oldest first
-    listed: dict[int, int] = {}  # by node: the numbers that the open questions of descendants have in its task group
+    # by node: the numbers that the open questions of descendants have in its task group
+    listed: dict[int, int] = {}
     usage: Usage | None = None  # the sum of all descendants
     has_crowded_child: bool = False  # the mailbox of a finished child needs space
     freed: int = 0  # descendants that a snapshot has replaced
@@ -166,7 +169,8 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     attempt: int = 0  # how often a worker has fetched a message of the task
     reason: str = ""
     group: str | None = None  # processes the task; None: no group has fetched a message yet
-    messages: list[tuple[int, int]] = []  # tier and id of those that are not processed; a group gets only the first
+    # tier and id of those that are not processed; a group gets only the first
+    messages: list[tuple[int, int]] = []
     processed: int = 0  # messages that a worker has processed
     is_rejected: bool = False  # the agent here has rejected the task, and another one will get it
     size: int = 0  # bytes of all rows
@@ -178,10 +182,13 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     index: int = 0  # in this group
     delay_id: int = 0  # of its first message; 0: it had no delay
     delayed_ms: int = 0  # when this message is due; 0: it is not delayed any more
-    object_bytes: int | None = None  # the size of the object that the result refers to; None: the result is no reference
+    # the size of the object that the result refers to; None: the result is no reference
+    object_bytes: int | None = None
     kept_id: int = 0  # its first message, whose object stays until the task ends; 0: none
-    first: tuple[int, int] | None = None  # tier and id of its first message, if the task continues after it
-    options: TaskOptions | None = None  # of this message, which a client can delete; None: as `first`, or an earlier release
+    # tier and id of its first message, if the task continues after it
+    first: tuple[int, int] | None = None
+    # of this message, which a client can delete; None: as `first`, or an earlier release
+    options: TaskOptions | None = None
     has_snapshot_object: bool = False  # the snapshot is a reference
     question: int = 0  # the number of its open question in its task group; 0: none
     input: tuple[int, int] | None = None  # tier and id of its first message, when that is processed
@@ -199,7 +206,8 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     extra_size: int = 0  # bytes of the rows from `put_row`, which `size` does not contain
     log: StepLog | None = None
     wait: Wait | None = None
-    continued: tuple[int, int] | None = None  # tier and id of its message that goes before new tasks
+    # tier and id of its message that goes before new tasks
+    continued: tuple[int, int] | None = None
     cleanup: bytes = b""  # the id of its clean-up task
     cleanup_of: bytes = b""  # the reverse
     not_before_ms: int = 0  # no worker gets this clean-up task earlier
@@ -207,17 +215,22 @@ class TaskHead(msgspec.Struct, array_like=True, gc=False):
     read_ms: int = 0  # when a caller first got its result; 0: not yet
     entry: Entry | None = None  # in the ledger of its mailbox
     has_lost_output: bool = False  # it was trimmed
-    has_new_keys: bool = False  # its first attempt or its round has begun after release 0.6; see docs/design/replay.md#recovery
-    failed_attempts: int = 0  # those that were retried. `attempt` also counts the runs after a wait or a hand-over
+    # its first attempt or its round has begun after release 0.6; see docs/design/replay.md#recovery
+    has_new_keys: bool = False
+    # those that were retried. `attempt` also counts the runs after a wait or a hand-over
+    failed_attempts: int = 0
     pause: Pause | None = None
     keyed_question: KeyedQuestion | None = None
     labels: Labels | None = None
-    running: tuple[str, ...] = ()  # the steps that the worker of its latest attempt has announced, and not stored
+    # the steps that the worker of its latest attempt has announced, and not stored
+    running: tuple[str, ...] = ()
     backoff_ms: int = 0  # when the latest pause between two tries of a step ends
     held_key: tuple[str, bytes] | None = None  # group and digest: see key_holds.py
-    erase_after: int | None = None  # it is being deleted, and its descendants behind this node do not know that yet
+    # it is being deleted, and its descendants behind this node do not know that yet
+    erase_after: int | None = None
     earlier_cleanups: tuple[bytes, ...] = ()  # those before its retries
-    has_spare_input: bool = False  # its parent has sent the input again, and no event names that message
+    # its parent has sent the input again, and no event names that message
+    has_spare_input: bool = False
     pack_after: int | None = None  # its steps behind this number must still be packed (packer.py)
 
     def retire_cleanup(self) -> None:
@@ -364,7 +377,8 @@ def _apply_event(mailbox: Mailbox, head: TaskHead, event: TaskEvent, previous: T
     event.time_ms = head.updated_ms
     if state is not previous:
         head.wait = head.pause = None
-    if head.continued is not None and state is not TaskState.SUBMITTED:  # it does not wait for a worker any more
+    # it does not wait for a worker any more
+    if head.continued is not None and state is not TaskState.SUBMITTED:
         delete_continued(mailbox, *head.continued)
         head.continued = None
     if head.attempts and head.attempts[-1].number == head.attempt:
@@ -419,7 +433,8 @@ class TaskStore:
         self._objects = mailboxes.large_objects
         self._stops = mailboxes.stops
         self._events = events
-        self._recent: dict[tuple[int, bytes], Task] = {}  # by mailbox id and task; the store has the same heads
+        # by mailbox id and task; the store has the same heads
+        self._recent: dict[tuple[int, bytes], Task] = {}
         self._recent_max = _RECENT_MAX if mailboxes.durable.shard is None else _RECENT_IN_SLOT_MAX * mailboxes.durable.width
 
     # --- Reading --------------------------------------------------------------------------------------------------
@@ -515,7 +530,8 @@ class TaskStore:
 
         Several changes that belong together need an atomic block.
         """
-        with mailbox.backend.commit.atomic():  # an event can change a session, a task group and a delayed message too
+        # an event can change a session, a task group and a delayed message too
+        with mailbox.backend.commit.atomic():
             self.stage(mailbox, task, event)
 
     def stage(self, mailbox: Mailbox, task: Task, event: TaskEvent | None, result: bytes = b"", snapshot: bytes = b"") -> None:
@@ -712,7 +728,8 @@ class TaskStore:
         elif head.pack_after is not None:
             due_ms = self._clock.wall_ms() + 1
         elif head.state in ENDED:
-            due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)  # its group deletes it
+            # its group deletes it
+            due_ms = 0 if head.task_group else max(head.updated_ms + keep_ms(mailbox), head.check_ms)
             if head.entry is not None and head.entry.rank is Rank.NEEDED:
                 due_ms = min(filter(None, (due_ms, head.entry.time_ms)), default=0)
         else:

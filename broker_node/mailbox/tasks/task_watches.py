@@ -56,7 +56,8 @@ class TaskWatch:
     after: int  # for an event with a higher generation
     request: Request
     done: Done
-    has_news: Callable[[], bool] | None = None  # for a request that waits for something else than an event of one task
+    # for a request that waits for something else than an event of one task
+    has_news: Callable[[], bool] | None = None
     is_for_parts: bool = False  # new parts of live output can end the wait too
     timer: Timer | None = None  # None if the request is due
     owner: ConnectionId = 0
@@ -74,7 +75,8 @@ class TaskWatches:
         self._mailboxes = mailboxes
         self._by_owner: dict[ConnectionId, dict[TaskWatch, None]] = {}
         self._by_reply: dict[tuple[ConnectionId, bytes], TaskWatch] = {}
-        self._due: OrderedDict[ConnectionId, OrderedDict[TaskWatch, None]] = OrderedDict()  # the next turn is first
+        # the next turn is first
+        self._due: OrderedDict[ConnectionId, OrderedDict[TaskWatch, None]] = OrderedDict()
         self._turn: Timer | None = None
 
     def wait(self, watch: TaskWatch, wait_ms: int) -> None:
@@ -141,7 +143,8 @@ class TaskWatches:
     def _wake(self, watches: list[TaskWatch]) -> None:
         """These requests wait no more."""
         for position, watch in enumerate(watches):
-            if watch.timer is None:  # it is due, or the reply to another request has closed its connection
+            # it is due, or the reply to another request has closed its connection
+            if watch.timer is None:
                 continue
             if position < TASK_REPLIES_PER_TURN and watch.owner not in self._due and self._can_reply(watch):
                 self._finish(watch, None)

@@ -376,7 +376,8 @@ class Tasks:
             head.group = None  # its group was removed, and another one can continue
         is_own = head.group in (None, group.name)
         is_continued = head.log is not None and is_continuation(task, message)
-        if not (is_own or is_continued or head.cleanup_of):  # for this group, it is an ordinary message
+        # for this group, it is an ordinary message
+        if not (is_own or is_continued or head.cleanup_of):
             group.lease(lease, delivery)
             return message._replace(header=without_task(message.header))
         if not is_own or head.has_ended or (delivery.tier, delivery.msg_id) not in head.messages:
@@ -455,7 +456,8 @@ class Tasks:
         """No worker has these messages any more. Without `reason`, it is that of the latest failed attempt."""
         for task, delivery in self._tasks_of(mailbox, group, deliveries):
             if task.head.state is TaskState.WORKING and task.head.pause is None:
-                if reason is not None and delivery.state == DELAYED and task.head.attempts:  # a wait, and no failure
+                # a wait, and no failure
+                if reason is not None and delivery.state == DELAYED and task.head.attempts:
                     task.head.attempts[-1].end_with_wait(self._clock.wall_ms(), task.head.generation + 1)
                 attempts = group.stored[task.current].attempts
                 text = (attempts[-1][1] if attempts else "") if reason is None else reason
@@ -565,7 +567,8 @@ class Tasks:
         """Stage the steps, the objects and the traceback of an update. The caller then stages the task."""
         has_value = update.result or update.snapshot
         if update.steps:
-            link = None if has_value else update.link  # a request has one object, which belongs to the value first
+            # a request has one object, which belongs to the value first
+            link = None if has_value else update.link
             self._steps.append(mailbox, task, update.steps, link=link)
             if task.head.running:
                 task.head.running = _still_running(task.head.running, update.steps)
@@ -583,7 +586,8 @@ class Tasks:
 
     def _check_update(self, mailbox: Mailbox, task: Task, update: TaskUpdate, *, is_new: bool) -> None:
         """Raise an error if the update cannot be stored."""
-        is_last = not is_new and update.state in ENDED  # a full mailbox must not lose the result of finished work
+        # a full mailbox must not lose the result of finished work
+        is_last = not is_new and update.state in ENDED
         size = len(update.event) + len(update.result) + max(len(update.snapshot) - task.head.snapshot_size, 0)
         if update.steps:
             self._steps.check_count(task, update.steps)
@@ -596,7 +600,8 @@ class Tasks:
             self._waits.check(mailbox, task)
         if not update.fence and task.head.is_waiting and not is_last and update.state not in (None, TaskState.WORKING):
             raise error("INVALID_REQUEST", reason="the task waits, so it can only end, or keep the state working")
-        if update.link is not None:  # while the request waited, the object may have got another owner
+        # while the request waited, the object may have got another owner
+        if update.link is not None:
             self._objects.find_upload(mailbox, update.link.digest, update.link.parts)
 
     def _attach_objects(self, mailbox: Mailbox, task: Task, update: TaskUpdate) -> None:
@@ -617,7 +622,8 @@ class Tasks:
         """Renew the lease, or acknowledge the message if the worker has finished with it. Returns the task with its new state."""
         state = update.state or TaskState.WORKING
         group, delivery, lease = self._delivery_of(mailbox, task, update.fence)
-        task = mailbox.staged.tasks.get(task.id, task)  # its lease has perhaps continued, which changes the task
+        # its lease has perhaps continued, which changes the task
+        task = mailbox.staged.tasks.get(task.id, task)
         head = task.head
         if update.steps and mailbox.definition.key_limit:
             note_backoffs(task, update.steps)
@@ -658,7 +664,8 @@ class Tasks:
 
     def _delivery_of(self, mailbox: Mailbox, task: Task, fence: int) -> tuple[Group, Delivery, Lease]:
         name, msg_id = task.head.group, task.current
-        group = self._fetcher.groups.find(mailbox, name) if name is not None and msg_id else None  # 0: it asks
+        # 0: it asks
+        group = self._fetcher.groups.find(mailbox, name) if name is not None and msg_id else None
         is_held = group is not None and not self._fetcher.leases.hold(mailbox, group, fence, (msg_id,))
         delivery = group.separate_by_id()[msg_id] if group is not None and is_held else None
         if group is None or delivery is None or delivery.lease is None:
@@ -731,7 +738,8 @@ class Tasks:
             return self._packer.pack_next(mailbox, task)
         if head.has_ended and not head.has_parent:
             return self._expire(mailbox, task, now_ms)
-        head.check_ms = head.check_ms and max(head.check_ms, now_ms + 1)  # not the time of the row that is being deleted
+        # not the time of the row that is being deleted
+        head.check_ms = head.check_ms and max(head.check_ms, now_ms + 1)
         if head.has_ended:
             self.subtasks.check_parent(mailbox, task)
         elif head.dismissal:

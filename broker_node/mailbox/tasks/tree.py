@@ -129,7 +129,8 @@ def read_descendant(mailbox: Mailbox, task: bytes, node: int) -> Node | None:
 def open_questions(head: TaskHead) -> dict[int, int]:
     """The numbers of the open questions of a tree by node, the oldest first."""
     if head.family is None:
-        return {OWN_NODE: 1} if head.state in ASKING else {}  # an earlier release has stored the question
+        # an earlier release has stored the question
+        return {OWN_NODE: 1} if head.state in ASKING else {}
     return {} if head.has_ended else head.family.asked
 
 

@@ -34,7 +34,8 @@ class OpenTurns(msgspec.Struct, array_like=True):
     """Stored as a msgpack array: append fields with defaults."""
 
     tasks: list[bytes] = []  # the first one may run
-    waiting: list[bytes] = []  # those of them that need the signal, once for each agent that waits in them
+    # those of them that need the signal, once for each agent that waits in them
+    waiting: list[bytes] = []
     if_busy: str = ""  # the policy of the first one
 
 
@@ -80,7 +81,8 @@ class TurnQueues:
             return True
         if task.id not in turns.tasks:
             raise error("LIMIT_EXCEEDED", reason=f"{OPEN_TURNS_MAX} open turns of one conversation")
-        if not is_sealed and turns.waiting.count(task.id) < _SIGNALS_MAX:  # a sealed task ignores the broker's signals
+        # a sealed task ignores the broker's signals
+        if not is_sealed and turns.waiting.count(task.id) < _SIGNALS_MAX:
             turns.waiting.append(task.id)
             _write(mailbox, key, turns)
         return False

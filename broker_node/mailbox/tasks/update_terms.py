@@ -25,7 +25,8 @@ class TaskUpdate(msgspec.Struct):
     snapshot: bytes = b""
     owner: ConnectionId = 0  # the connection that continues the lease
     lease_ms: int = 0
-    link: Link | None = None  # of the upload that the result refers to; without a result, the snapshot or the last step
+    # of the upload that the result refers to; without a result, the snapshot or the last step
+    link: Link | None = None
     files: tuple[Link, ...] = ()  # of the result
     ask: Ask | None = None
     traceback: str = ""

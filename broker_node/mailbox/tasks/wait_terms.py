@@ -27,7 +27,8 @@ class Wait(msgspec.Struct, array_like=True):
     until_ms: int = 0  # 0: no time
     name: str = ""  # of the step that waits for this time
     signals: tuple[str, ...] = ()
-    children: list[int] = []  # the nodes of those that have not ended; the first ones get the next `Probe`
+    # the nodes of those that have not ended; the first ones get the next `Probe`
+    children: list[int] = []
     soon_ms: int = 0  # a child has completed, and the others have until this time; 0: none has
     probe_ms: int = 0  # when the broker looks whether the children still exist; 0: there are none
 

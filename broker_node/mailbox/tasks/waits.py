@@ -34,7 +34,8 @@ from mq9.protocol.task_states import ASKING, ENDED, TaskState
 
 _LINE: Final = b"mq9-continued: true\r\n"
 _HEADER: Final = with_lines(b"", _LINE)
-_OF_QUEUE: Final = (b"priority", b"tags", b"fair-key")  # the options that decide which worker gets a message, and when
+# the options that decide which worker gets a message, and when
+_OF_QUEUE: Final = (b"priority", b"tags", b"fair-key")
 _PROBED_TOGETHER: Final = 8  # children; most children of a task have the same mailbox
 _NO_INPUT: Final = "the broker does not have the first message of the task, which each later run needs"
 
@@ -69,7 +70,8 @@ class Waits:
         """The message of the task is acknowledged, and its new state is staged."""
         head = task.head
         log = head.ensure_log()
-        if head.state in ASKING and head.keyed_question is None:  # the next run would ask it as a new question
+        # the next run would ask it as a new question
+        if head.state in ASKING and head.keyed_question is None:
             wait.children = []
         if head.state not in ASKING and head.attempts:
             head.attempts[-1].end_with_wait(wait.began_ms)
@@ -123,7 +125,8 @@ class Waits:
             return 8
         probed = wait.children[:_PROBED_TOGETHER]
         wait.children = wait.children[_PROBED_TOGETHER:] + probed
-        wait.probe_ms = now_ms + min(now_ms - wait.began_ms, SUBTASK_CHECK_S * 1000)  # so the pauses double
+        # so the pauses double
+        wait.probe_ms = now_ms + min(now_ms - wait.began_ms, SUBTASK_CHECK_S * 1000)
         self._store.stage(mailbox, task, None)
         self._subtasks.probe(mailbox, task, probed)
         return 4 * len(probed)
@@ -157,7 +160,8 @@ class Waits:
             return
         (tier, msg_id), log.continuation = log.continuation, None
         message = self._writer.fetcher.reader.read(mailbox, tier, msg_id, 0)
-        if message is not None:  # otherwise it is not durable yet, and leaves like other acknowledged messages
+        # otherwise it is not durable yet, and leaves like other acknowledged messages
+        if message is not None:
             removed = MessageRef(tier, msg_id, message_size(message))
             self._writer.deleter.stage(mailbox, removed)
             mailbox.after_ack_commit(self._on_removed, mailbox, removed)

@@ -91,12 +91,14 @@ class Origin:
     # Which lines of the content policy apply: see screening.py. None: the same content has passed them for this mailbox.
     policy: Literal["request", "again", "passed on"] | None
     is_clean: bool = False  # a broker has written or cleaned the headers
-    is_counted: bool = False  # the message does not count for the rate limits, because it has counted or will count
+    # the message does not count for the rate limits, because it has counted or will count
+    is_counted: bool = False
     is_for_source: bool = False  # `Offer.source` is the mailbox that gets the message
     can_review: bool = True  # the message can wait in a quarantine
     can_release: bool = False  # the operator takes messages out of a quarantine in this way
     keeps: tuple[str, ...] = ()  # if not empty, all other options in the headers are ignored
-    refusals: Mapping[str, Refusal] = field(default_factory=dict)  # special errors for uses that it does not permit
+    # special errors for uses that it does not permit
+    refusals: Mapping[str, Refusal] = field(default_factory=dict)
     refused: tuple[str, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -189,7 +191,8 @@ class Offer(msgspec.Struct):
     link: Link | None = None  # to its file
     beginning: bytes = b""  # of this file, for the policy "request"
     opening: TaskOpening | None = None
-    is_exempt: bool = False  # from the content policy: no line applies, or it is a duplicate and is not stored
+    # from the content policy: no line applies, or it is a duplicate and is not stored
+    is_exempt: bool = False
     is_prepared: bool = False
     files: tuple[Link, ...] = ()  # those in mq9-files
     beginnings: tuple[bytes, ...] = ()  # of these files, for the policy "request"
@@ -403,7 +406,8 @@ def check_send(access: ClientAccess, address: bytes, header: bytes, size_bytes: 
     _check_each(access, _others(options), options, size_bytes)
     if is_for_archive(header):  # the mailbox keeps the message for years
         access.check("manage", address, is_owner=is_owner)
-    if options.context_bytes:  # a sender could read a session in this way. The leader of the session verifies the token
+    # a sender could read a session in this way. The leader of the session verifies the token
+    if options.context_bytes:
         access.check("receive", options.session, is_owner=bool(options.session_hash))
 
 

@@ -91,7 +91,8 @@ class DeadLetters:
         group.delay([delivery])  # until the reply, if the dead-letter mailbox is in another slot
         delivery.lease = None  # its last worker is too late
         if not self._is_permitted(mailbox):
-            self._wait(mailbox, group, delivery, reason, ends_task=original is item)  # only its task keeps an earlier message
+            # only its task keeps an earlier message
+            self._wait(mailbox, group, delivery, reason, ends_task=original is item)
             self.enqueue(mailbox, group, delivery)
             return
         lines = _history(group, item, self.mailboxes.clock)
@@ -117,7 +118,7 @@ class DeadLetters:
         definition = Definition(
             0, self.mailboxes.clock.wall_ms(), desc=DEAD_LETTERS_DESC, memory=source.memory, archive=source.archive,
             owner_hash=source.owner_hash if is_own else b"", account=source.account, is_provisional=not is_own,
-        )  # fmt: skip
+        )
         done = partial(self._on_checked, mailbox, group, delivery, item)
         try:
             transfer = msgspec.structs.replace(admit(self.mailboxes, letter).transfer(), files=(), receipt=receipt)
@@ -143,7 +144,8 @@ class DeadLetters:
         if failure is not None and must_wait:
             # Not the text of the failure: it contains the address of the dead-letter mailbox.
             log.warning("a dead letter of mailbox id %d cannot be moved, will retry: %s", mailbox.id, failure.code)
-            if self.mailboxes.owner.feature_level < TASKS:  # there are no DELIVERY rows, so a later FETCH tries again
+            # there are no DELIVERY rows, so a later FETCH tries again
+            if self.mailboxes.owner.feature_level < TASKS:
                 self._fetcher.leases.delay(mailbox, group, [delivery], _RETRY_S)
                 return
             self._wait(mailbox, group, delivery, reason, ends_task=isinstance(failure, CapacityError) and original is item)

@@ -44,13 +44,15 @@ from mq9.protocol.options import is_task_id
 
 _PROMOTE_MAX: Final = 256  # messages of one mailbox that are promoted in one step
 _RETRY_MS: Final = 1000
-_IDS: Final = range(2, 1 << 63)  # the negative value fits into the entry of an idempotency id, and is not DELAYED_ID
+# the negative value fits into the entry of an idempotency id, and is not DELAYED_ID
+_IDS: Final = range(2, 1 << 63)
 
 
 class Delay(msgspec.Struct, array_like=True, frozen=True):
     """A DELAY_ID row. That of a task stays as long as the task. Stored as a msgpack array: append fields with defaults."""
 
-    due_ms: int = 0  # this field and the next are in the DELAYED key; 0: the message is not delayed any more
+    # this field and the next are in the DELAYED key; 0: the message is not delayed any more
+    due_ms: int = 0
     sequence: int = 0
     task: bytes = b""  # that the message opens
     ends_ms: int = 0  # of a canceled message: until then, a repeated cancellation succeeds
@@ -218,7 +220,8 @@ class DelayQueue:
         """After a failure, the old row exists, and may have become due meanwhile."""
         if not mailbox.is_removed and (failure is not None or due_ms):
             self._schedule(mailbox, due_ms if failure is None else self.mailboxes.clock.wall_ms() + _RETRY_MS)
-        elif not mailbox.delayed and mailbox.delay.timer is not None:  # a timer keeps the mailbox in memory
+        elif not mailbox.delayed and mailbox.delay.timer is not None:
+            # a timer keeps the mailbox in memory
             mailbox.delay.timer.cancel()
             mailbox.delay.timer = None
         done(failure)
@@ -294,7 +297,8 @@ class DelayQueue:
         """Stage the visible message in place of the delayed one. The sender already has its reply."""
         writer, new = self.writer, from_delayed(mailbox, message)
         options, task, delay_id = new.options, _task_of(message), message.expires_ms
-        begin_ms = unpack_delayed_key(row_key)[1] if task else now_ms  # the caller of a task knows its deadline
+        # the caller of a task knows its deadline
+        begin_ms = unpack_delayed_key(row_key)[1] if task else now_ms
         msg_id = 0
         replaced = None
         current = writer.current_for_key(mailbox, options.key) if options.key else None
@@ -319,7 +323,8 @@ class DelayQueue:
         if failure is None:
             self.mailboxes.counters.delayed_promoted += 1
         elif not mailbox.is_removed:
-            self._schedule(mailbox, self.mailboxes.clock.wall_ms() + _RETRY_MS)  # the row is still in the store: retry
+            # the row is still in the store: retry
+            self._schedule(mailbox, self.mailboxes.clock.wall_ms() + _RETRY_MS)
 
 
 def _task_of(message: StoredMessage) -> bytes:

@@ -22,7 +22,8 @@ class ExpiredRows:
     def __init__(self, backend: StorageBackend) -> None:
         self._backend = backend
         self._due: list[int] = []  # slots; they take turns
-        self._positions: dict[int, bytes] = {}  # by slot: the changes for all rows before this key are staged
+        # by slot: the changes for all rows before this key are staged
+        self._positions: dict[int, bytes] = {}
         self._finished: set[int] = set()  # slots that have lost their time in this pass
         self._has_skipped = False  # in this pass
         self.reset()

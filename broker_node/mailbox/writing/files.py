@@ -112,7 +112,8 @@ class LargeObjects:
 
     def beginning(self, backend: StorageBackend, link: Link) -> bytes:
         """What the content policy searches. It is longer than its limit, unless it is the whole object."""
-        head, found = self.head(backend, link.address, link.digest), bytearray()  # None: it is in another shard
+        # None: it is in another shard
+        head, found = self.head(backend, link.address, link.digest), bytearray()
         for part in range(min(link.parts, _SEARCHED_PARTS_MAX)):
             if head is None or len(found) > POLICY_SEARCH_BYTES_MAX:
                 break
@@ -178,7 +179,8 @@ class LargeObjects:
         """Give an object to the owner with this key. `link` is that of the upload, or one from `hold`."""
         self.release(mailbox, key)
         upload_key = _upload_key(mailbox, link.digest)
-        upload = self.link(mailbox, upload_key)  # it may have got more parts while the message waited
+        # it may have got more parts while the message waited
+        upload = self.link(mailbox, upload_key)
         self._set_link(mailbox, key, link if upload is None else replace(upload, hold=link.hold))
         head = self._intact_head(mailbox.backend, link.address, link.digest) if upload is not None else None
         if head is None:

@@ -14,7 +14,8 @@ from broker_node.storage.interface import Table
 from broker_node.storage.layout import OF_SHARD, ids_range, ids_scope
 from mq9.errors import Mq9Error, StorageError
 
-WANTED_S: Final = 15.0  # ids stay in their slots for so long: longer than the pause between two attempts of a hand-over
+# ids stay in their slots for so long: longer than the pause between two attempts of a hand-over
+WANTED_S: Final = 15.0
 _STEP: Final = 256  # rows and entries in one commit, which take about 3 ms
 _SEPARATE_PAUSE_S: Final = 0.005  # between two steps, so that the clients have most of the time
 _GATHER_PAUSE_S: Final = 0.05  # nobody waits for this direction, and most ids end by themselves

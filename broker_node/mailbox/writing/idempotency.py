@@ -45,9 +45,12 @@ from mq9.limits import SLOTS
 ENTRY: Final = struct.Struct(">BqQQ")  # the last character of the id, msg_id, until_ms, mailbox
 ENTRIES_MAX: Final = 128  # in a row that mailboxes share
 _pack_entry: Final = ENTRY.pack
-_FULL: Final = 0  # the key of the entry which says that there are ids in the rows of mailboxes; its time is the last one of them
+# the key of the entry which says that there are ids in the rows of mailboxes; its time is the last
+# one of them
+_FULL: Final = 0
 _FULL_STEP_MS: Final = 3_600_000  # this time is later than necessary, so that it rarely changes
-_EXPIRY_STEP_MS: Final = 60_000  # a row stays so much longer than its ids, so that the next ones need no further EXPIRY row
+# a row stays so much longer than its ids, so that the next ones need no further EXPIRY row
+_EXPIRY_STEP_MS: Final = 60_000
 _IDS, _OF_IDS = Table.IDS, ExpiryKind.IDS  # reading a member of an enum is slow
 _RECENT_MAX: Final = 8_192  # rows without changes that stay in memory
 _RECENT_IN_SLOT_MAX: Final = 256  # the same for each slot of a shard
@@ -180,7 +183,8 @@ class IdempotencyIds:
         if not row.is_changed:
             row.is_changed = True
             if not has_owner(row.start):
-                backend.ownerless_ids_ms = until_ms + _EXPIRY_STEP_MS  # no search for such rows is needed before
+                # no search for such rows is needed before
+                backend.ownerless_ids_ms = until_ms + _EXPIRY_STEP_MS
             backend.recent_id_rows.pop(row.key, None)
             backend.staged_id_rows[row.key] = row
             backend.changed_id_rows.append(row)
@@ -227,7 +231,8 @@ class IdempotencyIds:
                 continue
             batch.put(_IDS, row.key, seal(row.key, b"".join(row.entries.values())))
             if row.until_ms > row.expiry_ms:
-                row.expiry_ms = row.until_ms + _EXPIRY_STEP_MS  # not rounded, so that new EXPIRY rows are on the same page
+                # not rounded, so that new EXPIRY rows are on the same page
+                row.expiry_ms = row.until_ms + _EXPIRY_STEP_MS
                 backend.put_expiry(row.expiry_ms, _OF_IDS, row.key)
         backend.changed_id_rows = []
 
@@ -235,9 +240,11 @@ class IdempotencyIds:
         """Delete a row, unless it has newer entries, which have another EXPIRY row."""
         if kind == ExpiryKind.DEDUP:
             self._older.expire(backend, row_key)
-        elif row_key not in backend.staged_id_rows:  # otherwise, the store does not have the newest entries yet
+        elif row_key not in backend.staged_id_rows:
+            # otherwise, the store does not have the newest entries yet
             row = backend.store.get(Table.IDS, row_key)
-            if row is None or last_end_ms(unseal(row_key, row)) <= self._clock.wall_ms():  # None: with its mailbox
+            # None: with its mailbox
+            if row is None or last_end_ms(unseal(row_key, row)) <= self._clock.wall_ms():
                 backend.commit.batch.delete(Table.IDS, row_key)
                 backend.recent_id_rows.pop(row_key, None)
 
@@ -338,5 +345,6 @@ def _on_stored(failure: Mq9Error | None, backend: StorageBackend, rows: list[IdR
             row.commits -= 1
             if not row.commits and not row.is_changed:
                 del backend.staged_id_rows[row.key]
-                if backend.shard is None or backend.ids_kind or len(row.entries) > 1:  # else the next id is in another slot
+                # else the next id is in another slot
+                if backend.shard is None or backend.ids_kind or len(row.entries) > 1:
                     _keep(backend, row)

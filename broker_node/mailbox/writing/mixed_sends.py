@@ -90,7 +90,8 @@ class MixedSends:
         try:
             with self._commit.atomic():
                 return self._send(burst, sender, done)
-        except Exception:  # not with the handler, which would take a staged message for a stored one
+        except Exception:
+            # not with the handler, which would take a staged message for a stored one
             log.exception("a bug in a SEND")
             self._counters.errors += 1
             done(error("INTERNAL"), [], burst)
@@ -115,7 +116,8 @@ class MixedSends:
         if self._has_audit and (audit := backend.writer.mailboxes.audit) is not None:
             audit.add_sends(sender.actor, mailboxes, msg_ids, part)
         backend.commit.then(self._on_stored, mailboxes, msg_ids, now_ms, part, done)
-        if len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:  # `then` counts a part as one change
+        # `then` counts a part as one change
+        if len(backend.commit.batch.tables[_MESSAGE]) > ROWS_MAX:
             backend.commit.seal()
         return len(part)
 
@@ -149,7 +151,8 @@ class MixedSends:
         """Stage a message. False: it has no room, has other options, or is not new."""
         header = message.header
         size = PLAIN_RECORD_BYTES + len(message.reply) + len(header) + len(message.payload)
-        is_crowded = mailbox.size_bytes > mailbox.backend.crowded_bytes  # `MessageWriter` removes old messages in time
+        # `MessageWriter` removes old messages in time
+        is_crowded = mailbox.size_bytes > mailbox.backend.crowded_bytes
         if is_crowded or not self._room.fits(mailbox, size):
             return False
         if header:

@@ -21,7 +21,8 @@ from mq9.limits import TASK_DEDUP_WINDOW_S
 from mq9.protocol.headers import task_in, without_idempotency_id
 
 _BLOCK_IDS: Final = 32
-_EXPIRY_STEP_MS: Final = 60_000  # a row stays so much longer, so that its next messages need no other EXPIRY row
+# a row stays so much longer, so that its next messages need no other EXPIRY row
+_EXPIRY_STEP_MS: Final = 60_000
 
 
 class Block(msgspec.Struct, array_like=True):

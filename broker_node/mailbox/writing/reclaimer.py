@@ -48,16 +48,17 @@ _MAILBOX_TABLES: Final = (
     Table.MESSAGE, Table.KEY, Table.DEDUP, Table.IDS, Table.DELAYED, Table.GROUP, Table.ACKED, Table.DELIVERY, Table.TASK,
     Table.TASK_ORDER, Table.ARCHIVE, Table.SCHEDULE, Table.FAIR_KEY, Table.TASK_GROUP, Table.DELAY_ID, Table.WEBHOOK,
     Table.SUBJECT, Table.CONSUMER, Table.STEP,
-)  # fmt: skip
+)
 _OF_MAILBOX: Final = (
     ExpiryKind.TASK, ExpiryKind.TASK_GROUP, ExpiryKind.STEPS, ExpiryKind.UPLOAD, ExpiryKind.DELAYED, ExpiryKind.TOMBSTONE,
     ExpiryKind.OPENED, ExpiryKind.KEEP_CHANGE, ExpiryKind.IDENTITY, ExpiryKind.SWEEP,
-)  # fmt: skip
+)
 
 _TURN: Final = 100  # rows that are examined between two checks of the time
 _ROWS_PER_EXPIRED: Final = 2  # a scan reads this many rows in the time in which one is deleted
 _KEYS_PER_ROW: Final = 4  # a key is deleted this much faster than an expired message
-_SHARD_REST_S: Final = 1.0  # after a search in a shard has found nothing: a broker of a cluster has up to 256 of them
+# after a search in a shard has found nothing: a broker of a cluster has up to 256 of them
+_SHARD_REST_S: Final = 1.0
 
 
 class Reclaimer:
@@ -72,7 +73,8 @@ class Reclaimer:
         self.retention = writer.retention
         self.pressure = pressure
         self.pins = pins
-        self.running: set[StorageBackend] = set()  # backends whose last deletions are not durable, or not complete
+        # backends whose last deletions are not durable, or not complete
+        self.running: set[StorageBackend] = set()
         self.expired = {backend: ExpiredRows(backend) for backend in (mailboxes.durable, mailboxes.memory)}
         self.rests_until_s: dict[StorageBackend, float] = {}
         # Extensions add a function that gets the key of each row of a removed mailbox, and deletes what refers to it.
@@ -110,7 +112,8 @@ class Reclaimer:
         if is_full or backend.crowded or self.pressure.has_work or self.mailboxes.audit is not None:
             return True
         clock = self.mailboxes.clock
-        if backend.next_expiry_ms <= clock.wall_ms():  # also during a rest, because a task may sleep until this time
+        # also during a rest, because a task may sleep until this time
+        if backend.next_expiry_ms <= clock.wall_ms():
             return True
         now_s = clock.monotonic_s()
         if now_s < self.rests_until_s.get(backend, now_s):
@@ -211,7 +214,8 @@ class Reclaimer:
             expired.skip(row_key)
             count += 1
             try:
-                unseal(row_key, row)  # a damaged key may name any message: raise before anything is deleted
+                # a damaged key may name any message: raise before anything is deleted
+                unseal(row_key, row)
                 _, kind, key = unpack_expiry_key(row_key)
                 deleted[row_key] = None
                 if kind == ExpiryKind.MESSAGE:

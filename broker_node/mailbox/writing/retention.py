@@ -70,7 +70,8 @@ class Retention:
         self._spare_messages = max(self._messages_max // _SPARE, 1)
         self._spare_bytes = self._bytes_max // _SPARE
         self._now_s = mailboxes.clock.monotonic_s
-        self._walks: dict[StorageBackend, bytes] = {}  # while the disk or an account is full: the next GROUP row
+        # while the disk or an account is full: the next GROUP row
+        self._walks: dict[StorageBackend, bytes] = {}
         self._next_round_s = 0.0  # of these walks
         for backend in (mailboxes.durable, mailboxes.memory):
             backend.crowded_id = self._messages_max - self._spare_messages
@@ -151,7 +152,8 @@ class Retention:
         )
         if has_more and mailbox.size_bytes > wanted:
             raise self._being_removed(mailbox)
-        if mailbox.keeps_tasks and self._mailboxes.events.pressure.explain(mailbox):  # each new task would stay too
+        # each new task would stay too
+        if mailbox.keeps_tasks and self._mailboxes.events.pressure.explain(mailbox):
             return self._room.has_storage(mailbox, size) and self._room.fullest(mailbox, 1).above(1) < 0
         return mailbox.size_bytes <= wanted
 
@@ -253,7 +255,8 @@ class Retention:
         """Make room where it will be needed soon. Yields how many rows each step has read or removed."""
         for mailbox in list(backend.crowded):
             while not mailbox.is_removed and self._is_crowded(mailbox) and self._may_sweep(mailbox):
-                is_exact = mailbox.definition.retention != UNTIL_ACKED  # a small mailbox keeps most of its messages
+                # a small mailbox keeps most of its messages
+                is_exact = mailbox.definition.retention != UNTIL_ACKED
                 yield 1 + self.sweep(mailbox, min(_STEP, max(self._spare_messages // 4, 1)) if is_exact else _STEP)
             backend.crowded.pop(mailbox, None)
         started_s = self._now_s()

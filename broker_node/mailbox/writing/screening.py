@@ -135,7 +135,8 @@ def _obstacle(offer: Offer, check: Check) -> str:
         return _NO_REVIEW.format("of a task")
     if offer.options.reference:
         return _NO_REVIEW.format("with a file")
-    if check.into == offer.source.address != offer.address:  # it would return to where it comes from
+    # it would return to where it comes from
+    if check.into == offer.source.address != offer.address:
         return _NO_REVIEWER
     return _NO_REVIEW.format("of a mailbox in memory") if offer.source.backend.is_memory else ""
 

@@ -161,7 +161,8 @@ class Sends:
             msg_id = mailbox.last_id
             if mailbox.waiters.windows and options.tier == NORMAL:
                 mailbox.staged.openings[msg_id] = stored
-                writer.fetcher.wake(mailbox)  # before `then`, so that the loop serves the windows before it commits
+                # before `then`, so that the loop serves the windows before it commits
+                writer.fetcher.wake(mailbox)
             if idempotency_id:
                 writer.ids.stage(mailbox, idempotency_id, msg_id, now_ms + writer.task_dedup_window_ms)
             mailbox.after_commit(self._on_opened, mailbox, msg_id, task, done)
@@ -261,7 +262,8 @@ class Sends:
             task_id = named or self._task_of(send.mailbox, send.message.options.tier, msg_id)
             head = self._tasks.store.read_head(send.mailbox, task_id) if task_id else None
             fields["duplicate"] = True
-            if head is not None or (task_id and send.message.options.task == NEW_TASK):  # also if it is evicted or deleted
+            # also if it is evicted or deleted
+            if head is not None or (task_id and send.message.options.task == NEW_TASK):
                 fields.update(task=task_id.decode(), generation=head.generation if head is not None else 0)
             elif send.message.options.task == NEW_TASK and msg_id > 0:
                 failure = error("INVALID_HEADER", name="mq9-msg-id", reason="a message without a task has this id")

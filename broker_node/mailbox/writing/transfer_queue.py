@@ -41,13 +41,17 @@ class TransferQueue:
     pair: SlotPair
     stream: int
     last: int  # the number of the newest message
-    committed: int  # messages up to this number are committed; a later one may not be sent, because it may be undone
+    # messages up to this number are committed; a later one may not be sent, because it may be
+    # undone
+    committed: int
     waiting: Shares  # messages that the other slot has not stored, as far as is known
-    accounts: dict[int, str] = field(default_factory=dict)  # the payer of each number; none for those of an earlier leader
+    # the payer of each number; none for those of an earlier leader
+    accounts: dict[int, str] = field(default_factory=dict)
     delivered: int = 0  # the other slot has stored the messages up to this number
     is_active: bool = False  # a request is on its way, or a timer will send one
     failures: int = 0  # of the last requests; then the next one contains only one message
-    watches: list[tuple[int, Done]] = field(default_factory=list)  # each waits until the message with this number is delivered
+    # each waits until the message with this number is delivered
+    watches: list[tuple[int, Done]] = field(default_factory=list)
 
     def notify(self, failure: Mq9Error | None, number: int) -> None:
         """End the watches up to this number."""

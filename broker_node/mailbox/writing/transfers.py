@@ -350,7 +350,8 @@ class Transfers:
         try:
             if self.is_closed:
                 raise error("UNAVAILABLE", reason="the mailbox is moving to another broker")
-            if self._mailboxes.lookup(addresses[0]) is None:  # a request at the same time may have created it
+            # a request at the same time may have created it
+            if self._mailboxes.lookup(addresses[0]) is None:
                 if definition is None:
                     raise error("MAILBOX_NOT_FOUND", name=addresses[0].decode("utf-8", "replace"))
                 if self._would_divert(addresses[0], definition):
@@ -370,7 +371,8 @@ class Transfers:
         mailbox.check_not_stream()
         if inquiry.is_accepted and mailbox.rules is None:
             self._writer.check_overdraft(mailbox, 0)
-        elif inquiry.missing is None:  # a dead letter leaves the room that it had in its old mailbox
+        elif inquiry.missing is None:
+            # a dead letter leaves the room that it had in its old mailbox
             self._writer.check_room(mailbox, 0)
 
     def _would_divert(self, address: bytes, definition: Definition) -> bool:
@@ -413,7 +415,8 @@ class Transfers:
             )
         if transfer.link is None:
             return transfer
-        if self.outbox is not None and self.outbox.is_remote(transfer.address):  # the session of a task; it cannot read objects
+        # the session of a task; it cannot read objects
+        if self.outbox is not None and self.outbox.is_remote(transfer.address):
             return msgspec.structs.replace(transfer, header=without_object(transfer.header), link=None)
         return msgspec.structs.replace(transfer, link=self._objects.hold(source, transfer.link))
 
@@ -583,7 +586,8 @@ class Transfers:
         batch = _batches.decode(body)
         backend = self._mailboxes.memory if batch.stream else self._mailboxes.durable
         has_space = backend.is_writable or self._mailboxes.room.has_storage_overdraft(backend, "", len(body))
-        if not (has_space or all(each.hold_change or each.note for _, each in batch.transfers)):  # they can free space
+        # they can free space
+        if not (has_space or all(each.hold_change or each.note for _, each in batch.transfers)):
             raise error("STORAGE_FULL")
         if not batch.transfers:  # all rows were damaged
             done(None, b"")

@@ -58,5 +58,6 @@ def _key(mailbox: Mailbox, account: str) -> bytes:
 def _decode(key: bytes, row: bytes | None) -> Unused:
     try:
         return Unused() if row is None else _rows.decode(unseal(key, row))
-    except StorageError:  # no reason to fail in the middle of a change: the user has more room than it should
+    except StorageError:
+        # no reason to fail in the middle of a change: the user has more room than it should
         return Unused()

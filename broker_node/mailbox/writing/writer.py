@@ -48,7 +48,8 @@ ROWS_MAX: Final = COMMIT_OPS_MAX // 4  # messages in one commit
 _MESSAGE: Final = Table.MESSAGE  # reading a member of an enum is slow
 _NOTHING: Final = KeyedMessage(MessageRef(NORMAL, 0, 0), b"", b"", staged=False)
 _OTHER_MAILBOXES: Final = "See `mq9 mailbox ls` for the others: dead letters and the messages of sessions are never evicted"
-_names_storage_or_key: Final = lines("mq9-storage", "mq9-fair-key").search  # one search in place of two
+# one search in place of two
+_names_storage_or_key: Final = lines("mq9-storage", "mq9-fair-key").search
 is_plain: Final = has_only_trait(Trait.PLAIN)
 
 
@@ -248,7 +249,8 @@ class MessageWriter:
             if staged is not None and staged.row.msg_id == msg_id:
                 del mailbox.staged.keys[key]
             if replaced is not None:
-                if self._continue_attempts(mailbox, replaced.msg_id, b""):  # they have begun during the commit
+                # they have begun during the commit
+                if self._continue_attempts(mailbox, replaced.msg_id, b""):
                     mailbox.after_ack_commit(ignore_result)
                 self.deleter.on_deleted(mailbox, replaced)
         if mailbox.waiters.long_polls or mailbox.waiters.has_subscribers:

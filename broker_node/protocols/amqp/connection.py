@@ -91,7 +91,8 @@ class AmqpConnection(BaseSession[Input]):
     caller: Port = field(init=False)
     routing: Routing = field(init=False)
     channels: dict[int, Channel] = field(default_factory=dict)
-    attempts: dict[str, Attempt] = field(default_factory=dict)  # the tasks that the client works on, by their `reply_to`
+    # the tasks that the client works on, by their `reply_to`
+    attempts: dict[str, Attempt] = field(default_factory=dict)
     numbers: Iterator[int] = field(default_factory=partial(itertools.count, 1))  # for consumers
     user: str = ""  # as the client has named it
     tenant: str = ""
@@ -103,7 +104,8 @@ class AmqpConnection(BaseSession[Input]):
     has_ended: bool = False
     _parser: Parser = field(init=False)
     _expected: type[Frame] | None = commands.Connection.StartOk  # None: the connection is open
-    _collecting: dict[Channel, None] = field(default_factory=dict)  # they have a burst that has not begun
+    # they have a burst that has not begun
+    _collecting: dict[Channel, None] = field(default_factory=dict)
     _in_progress: int = 0
     _waiting: Method | None = None  # until nothing is in progress
     _places: int = 0
@@ -136,7 +138,8 @@ class AmqpConnection(BaseSession[Input]):
         except AmqpError as failure:
             self._manager.traffic.protocol_errors += 1
             self.end(failure)
-        except Exception:  # the messages of the client must return to their queues, also after a bug
+        except Exception:
+            # the messages of the client must return to their queues, also after a bug
             log.exception("a bug in a frame of %s", self.label)
             self.end(AmqpError(Code.INTERNAL_ERROR, "see the log of the broker"))
         else:
@@ -192,7 +195,8 @@ class AmqpConnection(BaseSession[Input]):
             if self.take_place():
                 self.channels[number] = Channel(self, number)
                 self.channels[number].send(commands.Channel.OpenOk, "")
-        elif number in self.channels or not isinstance(fields, commands.Channel.CloseOk):  # both sides can close at once
+        elif number in self.channels or not isinstance(fields, commands.Channel.CloseOk):
+            # both sides can close at once
             channel = self._channel(number)
             channel.process(fields)
             self._collecting[channel] = None
@@ -241,7 +245,8 @@ class AmqpConnection(BaseSession[Input]):
     def return_places(self, count: int = 1) -> None:
         count = min(count, self._places)  # the end has returned all
         self._places -= count
-        self._manager.subscriptions.add(self.caller.account.name, -count)  # the session has none after its end
+        # the session has none after its end
+        self._manager.subscriptions.add(self.caller.account.name, -count)
 
     # --- Login and access -----------------------------------------------------------------------------------------
 
@@ -374,7 +379,8 @@ class AmqpConnection(BaseSession[Input]):
         if self._is_open:
             self.extension.connections -= 1
             self.return_places(self._places)
-            self.broker.hooks.call_soon(self._close_port)  # a channel can be in the middle of a delivery
+            # a channel can be in the middle of a delivery
+            self.broker.hooks.call_soon(self._close_port)
 
     def _close_port(self) -> None:
         if self._expected is not commands.Connection.Close:

@@ -157,7 +157,8 @@ class Deliveries:
         if not self._connection.is_ready() or self._connection.link.is_held or self._consumers.get(consumer.tag) is not consumer:
             return 0
         if not consumer.acknowledges:
-            return AMQP_UNACKED_MAX - len(consumer.held)  # it holds the tasks that have no result yet
+            # it holds the tasks that have no result yet
+            return AMQP_UNACKED_MAX - len(consumer.held)
         return max(0, min(consumer.prefetch - len(consumer.held), self._shared_prefetch - len(self._unacked)))
 
     def ask_soon(self) -> None:

@@ -29,7 +29,8 @@ Routed = Callable[[bool | Failure], None]  # False: no queue takes the message
 # By the beginning of their names, the queues that are no mailboxes.
 _REPLIES: Final = {DIRECT_PREFIX: send_direct, RESULT_PREFIX: store_result, ANSWER_PREFIX: send_answer}
 _REPLY_PREFIXES: Final = tuple(_REPLIES)
-_WEIGHT_BYTES: Final = 4096  # a large message counts as several, so that at most 16 MiB of one connection wait
+# a large message counts as several, so that at most 16 MiB of one connection wait
+_WEIGHT_BYTES: Final = 4096
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +56,8 @@ class Publisher:
         self._next_tag = 1
         self._burst: _Burst | None = None  # it has not begun
         self._messages: list[tuple[Publish, Routed]] = []  # of this burst
-        self._properties = self._header = self._reply = b""  # of its latest message, which the next one often repeats
+        # of its latest message, which the next one often repeats
+        self._properties = self._header = self._reply = b""
         self._begun: dict[_Burst, None] = {}
 
     def add(self, content: Content) -> None:

@@ -53,7 +53,8 @@ def asked_in(connection: AmqpConnection, queue: str) -> Asked | None:
 
 
 def _subject_of(connection: AmqpConnection, queue: str) -> bytes:
-    if asked := asked_in(connection, queue):  # an answer needs the same grant as a message to this mailbox
+    # an answer needs the same grant as a message to this mailbox
+    if asked := asked_in(connection, queue):
         return SEND_PREFIX + asked.address
     if direct := _DIRECT.fullmatch(queue):
         return f"{inbox_prefix(connection.tenant) if connection.tenant else '_INBOX'}.amqp.{direct[1]}".encode()

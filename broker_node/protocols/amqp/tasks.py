@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from broker_node.protocols.amqp.publishing import Routed
 
 RESULT_PREFIX: Final = "amq.mq9.result."
-ONLY_RESULT_PREFIX: Final = RESULT_PREFIX + "only."  # the consumer does not acknowledge, so its first result ends the task
+# the consumer does not acknowledge, so its first result ends the task
+ONLY_RESULT_PREFIX: Final = RESULT_PREFIX + "only."
 _wants_questions: Final = re.compile(rb"(?i)\ntask-questions: true\r").search
 _UNTIL_END: Final = {"after": 1 << 32, "limit": 0, "max_wait_ms": FETCH_WAIT_MS_MAX}
 
@@ -63,8 +64,10 @@ class Attempt:
     path: bytes  # its address and its id
     number: int
     storing: int = 0  # results
-    is_lost: bool = False  # its result is not stored, so its acknowledgement must not complete the task
-    then: list[Callable[[], None]] = field(default_factory=list)  # its acknowledgement, which must not overtake them
+    # its result is not stored, so its acknowledgement must not complete the task
+    is_lost: bool = False
+    # its acknowledgement, which must not overtake them
+    then: list[Callable[[], None]] = field(default_factory=list)
     on_answered: Callable[[], None] | None = None  # acknowledges for a consumer that does not
 
 
@@ -185,7 +188,8 @@ class AwaitedTask:
         if (failure := failure_in(reply)) is not None:
             done(False if isinstance(failure, NotFound) else failure)
             return
-        self._task = msgspec.json.decode(reply).get("task", "").encode()  # a message in quarantine has none
+        # a message in quarantine has none
+        self._task = msgspec.json.decode(reply).get("task", "").encode()
         done(True)
 
     def ask(self) -> None:

@@ -76,7 +76,8 @@ class Transaction:
         channel.unacked.flush()
         if self.is_partial and not self._is_closing:
             self._is_closing = True
-            channel.deliveries.catch_up()  # the error closes the channel, and must not overtake the accepted messages
+            # the error closes the channel, and must not overtake the accepted messages
+            channel.deliveries.catch_up()
         if channel.connection.defer(again):
             return
         if self.is_partial:

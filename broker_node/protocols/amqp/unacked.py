@@ -35,13 +35,16 @@ class Consumer:
     prefetch: int
     acknowledges: bool
     timeout_ms: int  # for an acknowledgement; 0: none
-    held: dict[int, int] = field(default_factory=dict)  # the times of its unacknowledged messages, by their ids
-    done: dict[int, int] = field(default_factory=dict)  # the same of acknowledged ones, until this is durable
+    # the times of its unacknowledged messages, by their ids
+    held: dict[int, int] = field(default_factory=dict)
+    # the same of acknowledged ones, until this is durable
+    done: dict[int, int] = field(default_factory=dict)
     watch: int = 0  # the number of a fetch without tiers, which only the end of the queue answers
     is_active: bool = False  # until then, it waits to become the single active consumer
     is_asking: bool = False
     known_room: int = 0  # what its queue knows while it asks
-    is_next: bool = False  # others have taken its room. They wait for its next fetch, or a near queue would always win
+    # others have taken its room. They wait for its next fetch, or a near queue would always win
+    is_next: bool = False
     is_deleted: bool = False  # the next queue with its name has the same ids
 
     def fetch(self, request: FeedFetch, done: Result[list[Fetched]]) -> None:

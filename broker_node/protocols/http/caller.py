@@ -32,7 +32,8 @@ class HttpCaller:
     def __init__(self, server: ServerHost, request: web.Request, identity: Identity, memory: Shares) -> None:
         self.request, self.identity = request, identity
         self.connection = cast(HttpConnection, request.protocol)
-        self.address = request.match_info.get("address", "")  # or the name of an agent, until a command has succeeded
+        # or the name of an agent, until a command has succeeded
+        self.address = request.match_info.get("address", "")
         self.task = request.match_info.get("task", "")
         self.body = b""
         self.broker, self._memory = server.broker, memory
@@ -109,7 +110,8 @@ class HttpCaller:
         if isinstance(reply, Mq9Error):
             raise reply
         if (failure := failure_in(reply)) is not None:
-            if not isinstance(cast(object, failure.code), str):  # a CREATE with `public` has the errors of the v1 dialect
+            # a CREATE with `public` has the errors of the v1 dialect
+            if not isinstance(cast(object, failure.code), str):
                 failure.status, failure.code = int(failure.code), failure.fields.pop("error_code", "INVALID_REQUEST")
             raise failure
         return reply

@@ -23,7 +23,8 @@ class HttpConnections:
     def __init__(self, clock: Clock, limit: int = HTTP_CONNECTIONS_MAX) -> None:
         self.clock, self._limit = clock, limit
         self.open: set[HttpConnection] = set()
-        self.idle: dict[HttpConnection, None] = {}  # those without a request of a known client, oldest first
+        # those without a request of a known client, oldest first
+        self.idle: dict[HttpConnection, None] = {}
 
     def add(self, connection: HttpConnection) -> None:
         """At the limit, the connection replaces the one that has been idle longest."""
@@ -79,7 +80,8 @@ class HttpConnection(web.RequestHandler):
     def data_received(self, data: bytes) -> None:
         if self._body is None or self._body.is_eof():
             self._head_bytes += len(data)
-            if self._head_bytes > HTTP_HEAD_BYTES_MAX:  # if most of it is a body, `on_request` follows
+            # if most of it is a body, `on_request` follows
+            if self._head_bytes > HTTP_HEAD_BYTES_MAX:
                 self.deadline_s = min(self.deadline_s, self._all.clock.monotonic_s() + _START_S)
         super().data_received(data)
 

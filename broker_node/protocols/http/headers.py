@@ -14,7 +14,8 @@ from mq9.errors import Mq9Error, error
 from mq9.protocol.requests import decode
 from mq9.protocol.routing import CAPABILITY, FILTER
 
-WEBHOOK_ID: Final = b"webhook-id"  # the idempotency key of senders that follow the specification Standard Webhooks
+# the idempotency key of senders that follow the specification Standard Webhooks
+WEBHOOK_ID: Final = b"webhook-id"
 _OWN: Final = b"mq9-header-"
 _KEY: Final = b"idempotency-key"
 _fields: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])

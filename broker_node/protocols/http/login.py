@@ -35,7 +35,8 @@ async def identify(server: ServerHost, request: web.Request) -> Identity:
     if "Origin" in headers or headers.get("Sec-Fetch-Site", "none") != "none":
         raise error("FORBIDDEN", reason="web pages cannot use this path; they use the token of a task, or connect to --ws-port")
     identity = await _authenticate(server, request)
-    if identity == ANONYMOUS and not settings.tls_cert:  # DNS rebinding gives a page neither credentials nor the certificate
+    # DNS rebinding gives a page neither credentials nor the certificate
+    if identity == ANONYMOUS and not settings.tls_cert:
         names = split_list(f"{settings.http_host},{settings.http_allowed_hosts}".lower())
         if not is_own_host(url_host(f"//{headers.get('Host', 'localhost')}"), names):
             raise error("FORBIDDEN", reason="the host name of this URL is not in --http-allowed-hosts")

@@ -41,7 +41,7 @@ def description() -> bytes:
             "schemas": _with_items(msgspec.json.schema_components([Failure, *kinds], ref_template=_REFERENCE)[1]),
             "securitySchemes": {name: {"type": "http", "scheme": name} for name in ("bearer", "basic")},
         },
-    })  # fmt: skip
+    })
 
 
 def _with_items(schema: Any) -> Any:

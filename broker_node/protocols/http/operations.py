@@ -31,7 +31,8 @@ class Operation(NamedTuple):
     name: str
     path: str
     summary: str
-    run: Callable[[HttpCaller, Any], Awaitable[bytes | web.StreamResponse]]  # gets the result of `parse`
+    # gets the result of `parse`
+    run: Callable[[HttpCaller, Any], Awaitable[bytes | web.StreamResponse]]
     body: type | None = None
     reply: type | None = shapes.Reply
     query: type[shapes.Strict] = shapes.Strict

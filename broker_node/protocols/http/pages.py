@@ -31,11 +31,10 @@ _PREFLIGHT: Final = {
 }
 # Of a task, an event, an item of the output, or a question. The others can name tasks and sessions, or contain the input.
 _SHOWN: Final = frozenset((
-    "error", "state", "generation", "attempt", "reason", "created_ms", "updated_ms", "deadline_ms", "usage",
-    "result", "result_object", "result_files", "events", "questions", "trimmed",
-    "time_ms", "event", "ask",
-    "kind", "value", "cursor", "omitted", "source",
-    "id", "agent", "question", "choices", "type", "default",
+    "error", "state", "generation", "attempt", "reason", "created_ms", "updated_ms", "deadline_ms",
+    "usage", "result", "result_object", "result_files", "events", "questions", "trimmed", "time_ms",
+    "event", "ask", "kind", "value", "cursor", "omitted", "source", "id", "agent", "question",
+    "choices", "type", "default",
 ))  # fmt: skip
 _objects: Final = msgspec.json.Decoder(dict[str, Raw])
 _lists: Final = msgspec.json.Decoder(list[Raw])

@@ -40,7 +40,8 @@ class HttpServer:
         self.callers: dict[HttpCaller, asyncio.Future[None]] = {}  # with their ends
         self._server, self._broker = server, server.broker
         self._places = Shares(HTTP_REQUESTS_MAX)
-        largest = 4 * max(FETCH_BYTES_MAX, server.settings.max_payload)  # JSON is longer than its payloads
+        # JSON is longer than its payloads
+        largest = 4 * max(FETCH_BYTES_MAX, server.settings.max_payload)
         self._memory = Shares(max(largest, (server.settings.max_memory or available_bytes()) * HTTP_MEMORY_SHARE))
         self._is_closing = False
 
@@ -51,7 +52,8 @@ class HttpServer:
         app.add_routes(web.route(each.method, each.path, partial(self._serve, each)) for each in OPERATIONS)
         app.router.add_options(pages.PATH + "{rest:(/.*)?}", pages.preflight)
         app.on_response_prepare.append(self._add_origin)
-        runner = web.AppRunner(app, handler_cancellation=True)  # a client that has gone must not get a lease
+        # a client that has gone must not get a lease
+        runner = web.AppRunner(app, handler_cancellation=True)
         await runner.setup()
         assert runner.server is not None
         await self._server.listen(partial(self._accept, runner.server), self._server.settings.http_host, "http_port")
@@ -67,7 +69,8 @@ class HttpServer:
         connection.on_request(request.content)
         if connection.arrival.refusal:
             return self._error(error("FORBIDDEN", reason=connection.arrival.refusal))
-        await asyncio.sleep(0)  # other clients get a turn between two requests that have arrived together
+        # other clients get a turn between two requests that have arrived together
+        await asyncio.sleep(0)
         try:
             if pages.is_of_page(request):
                 pages.origin_headers(request, self._server.settings)

@@ -18,7 +18,8 @@ from mq9.protocol.address import public_address
 from mq9.protocol.task_states import ENDED
 
 _END: Final = "end"
-_EVENT_ID: Final = re.compile(r"([0-9])-([0-9]{1,9})-((?:[0-9]{1,16}(?:\.[0-9]{1,16}){1,3})?)")  # moves, generation, cursor
+# moves, generation, cursor
+_EVENT_ID: Final = re.compile(r"([0-9])-([0-9]{1,9})-((?:[0-9]{1,16}(?:\.[0-9]{1,16}){1,3})?)")
 _LINE_ENDS: Final = b"\r\n"  # in JSON, they are only spaces
 _EVENTS_SHOWN: Final = 100
 
@@ -104,7 +105,8 @@ async def follow(caller: HttpCaller, query: Follow) -> web.StreamResponse:
     if (found := _EVENT_ID.fullmatch(last)) is None:
         raise error("INVALID_HEADER", name="Last-Event-ID", reason="needs the id of an event of this task")
     moves = 0
-    while (task := (await _get(caller))[0]).moved_to and moves < int(found[1]):  # an error still gets its status
+    # an error still gets its status
+    while (task := (await _get(caller))[0]).moved_to and moves < int(found[1]):
         moves = _move(caller, task, moves)
     return await _Stream(caller, moves, int(found[2]), found[3], typed=query.typed).run()
 

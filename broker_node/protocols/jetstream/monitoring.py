@@ -121,7 +121,8 @@ def jsz(server: Server, query: Query, brokers: dict[str, Page | None]) -> Page:
     page: Page = {"server_id": server.server_id, **sums, "accounts": 1, "total": 1}
     has_streams = is_set(query, "streams") or is_set(query, "consumers")
     if has_streams or is_set(query, "accounts") or query.get("acc"):
-        name = query.get("acc") or _ACCOUNT  # mq9 has one set of streams, whatever account a tool asks for
+        # mq9 has one set of streams, whatever account a tool asks for
+        name = query.get("acc") or _ACCOUNT
         account: Page = {"name": name, "id": name, "memory": sums["memory"], "storage": sums["storage"]}
         if has_streams:
             account["stream_detail"] = sorted((row["detail"] for row in rows if "detail" in row), key=itemgetter("name"))

@@ -81,7 +81,7 @@ def _decompress(kind: int, data: bytes, bytes_max: int) -> bytes:
     kinds: dict[int, _Decompress] = {
         1: cramjam.gzip.decompress_into, 2: partial(_snappy, cramjam.snappy.decompress_raw_into),
         3: cramjam.lz4.decompress_into, 4: cramjam.zstd.decompress_into,
-    }  # fmt: skip
+    }
     if kind not in kinds:
         raise Refusal(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, "use gzip, snappy, lz4 or zstd")
     output = memoryview(mmap.mmap(-1, bytes_max))  # only the pages that are written need memory

@@ -49,8 +49,10 @@ class KafkaClient:
     def __init__(self, broker: Broker, number: int, address: str) -> None:
         self.port = Port(broker, "kafka", number)
         self.id = number
-        self.usage: Usage | None = Usage()  # None: its own broker has taken the request, and counts it as load
-        self.connection = number  # for a client of another broker, `id` changes with each request, and this does not
+        # None: its own broker has taken the request, and counts it as load
+        self.usage: Usage | None = Usage()
+        # for a client of another broker, `id` changes with each request, and this does not
+        self.connection = number
         self.address = address
         self.network = network_of(address)
         self.identity: Identity = ANONYMOUS
@@ -68,7 +70,8 @@ class KafkaClient:
         self.identity, self._policy = identity, self._broker.access.policy
         self.port.log_in(identity, self.address)
         names = self._broker.access.names_of(self.port.access.tenant if self.port.access is not None else "")
-        self.names = names if names.is_exact else NO_TENANT  # the consumers of other tenants subscribe to full names
+        # the consumers of other tenants subscribe to full names
+        self.names = names if names.is_exact else NO_TENANT
 
     def state(self, broker: int, group: str) -> ClientState:
         """For a request that another broker processes. `broker`: the number of this one."""
@@ -174,7 +177,8 @@ class KafkaClient:
         """`find` for a client that `may_write`."""
         if not topic.encode().startswith(STREAM_PREFIX):
             await self.port.find_recipient(self.address_of(topic))
-        elif self.may_read(topic):  # otherwise the client learns it from the reply to its first batch
+        elif self.may_read(topic):
+            # otherwise the client learns it from the reply to its first batch
             await self.find(topic)
 
     async def scan(self, partition: Partition, mailbox: Mailbox, scan: Generator[int | NotLoaded, None, T]) -> T:

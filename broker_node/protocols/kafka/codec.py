@@ -78,7 +78,8 @@ class Input:
     def length(self, form: struct.Struct, *, is_nullable: bool) -> int:
         """The length of a text, of bytes or of a list; -1 stands for null."""
         length: int = self.number(form)
-        if length < (-1 if is_nullable else 0) or length > self.remaining:  # each element of a list has at least one byte
+        # each element of a list has at least one byte
+        if length < (-1 if is_nullable else 0) or length > self.remaining:
             raise ProtocolError(f"a length of {length}, with {self.remaining} bytes left")
         return length
 

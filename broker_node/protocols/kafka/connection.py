@@ -57,7 +57,8 @@ class Connection:
         self.client = client
         self.held_bytes = 0
         self.is_open = False  # the client needs no credentials, or has sent valid ones
-        self.replied: asyncio.Future[None] | None = None  # while a request is read, and its reply is not sent yet
+        # while a request is read, and its reply is not sent yet
+        self.replied: asyncio.Future[None] | None = None
         self._server = server
         self._reader = reader
         self._writer = writer
@@ -69,7 +70,8 @@ class Connection:
         Raises OSError, EOFError, TimeoutError or ProtocolError.
         """
         async with asyncio.timeout(KAFKA_LOGIN_S) as login:
-            identity = await self._verify(ConnectOptions())  # no credentials, but perhaps a certificate
+            # no credentials, but perhaps a certificate
+            identity = await self._verify(ConnectOptions())
             while True:
                 if identity is not None:
                     self.client.begin(identity)
@@ -77,7 +79,8 @@ class Connection:
                     self._server.on_authenticated(self)
                     login.reschedule(None)
                 frame = await self._read()
-                if self._server.is_closing:  # this request could not get its reply, so it must have no effect
+                # this request could not get its reply, so it must have no effect
+                if self._server.is_closing:
                     continue
                 request = parse_request(frame)
                 if self.is_open and not self.client.is_current():

@@ -56,7 +56,8 @@ def _quote(content: bytes) -> bytes:
 def record_of(item: Fetched, is_stream: bool) -> Record:
     """A stored message of any protocol."""
     message = item.message
-    key = (message.reply if is_stream else message.key) or None  # a stream stores the subject in place of a reply subject
+    # a stream stores the subject in place of a reply subject
+    key = (message.reply if is_stream else message.key) or None
     value: bytes | None = message.payload
     headers: list[tuple[str, bytes | None]] = []
     for left, right in _LINES.findall(message.header):

@@ -163,7 +163,8 @@ class FetchedPartition(NamedTuple):
     error: Int16
     next_offset: Int64 = -1  # after the last record of the topic ("high watermark")
     stable_offset: Int64 = -1  # the same without open transactions
-    aborted: Annotated[list[AbortedTransaction] | None, Unused(5, 8)] = None  # after the first offset; 0 is always valid
+    # after the first offset; 0 is always valid
+    aborted: Annotated[list[AbortedTransaction] | None, Unused(5, 8)] = None
     records: bytes | None = b""
 
 
@@ -273,7 +274,8 @@ class JoinGroupRequest(NamedTuple):
     session_ms: Int32
     rebalance_ms: Int32
     member: str
-    instance: Annotated[str | None, Since(5)]  # a name that the client keeps when it starts again (`group.instance.id`)
+    # a name that the client keeps when it starts again (`group.instance.id`)
+    instance: Annotated[str | None, Since(5)]
     kind: str
     protocols: list[GroupProtocol]
 
@@ -423,7 +425,8 @@ class Api(NamedTuple):
     first: int
     last: int
     request: type[tuple[Any, ...]]
-    throttle_since: int = 99  # from this version on, the reply begins with the time for which the client must pause: always 0
+    # from this version on, the reply begins with the time for which the client must pause: always 0
+    throttle_since: int = 99
 
 
 PRODUCE: Final = 0

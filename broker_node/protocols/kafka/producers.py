@@ -44,12 +44,14 @@ _CODES: Final = {
     "PAYLOAD_TOO_LARGE": ErrorCode.MESSAGE_TOO_LARGE,
 }
 _FINAL_CODES: Final = (ErrorCode.POLICY_VIOLATION, ErrorCode.INVALID_RECORD, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-_ID_LINES: Final = {False: b"mq9-msg-id: %b\r\n", True: b"Nats-Msg-Id: %b\r\n"}  # by whether the topic is a stream
+# by whether the topic is a stream
+_ID_LINES: Final = {False: b"mq9-msg-id: %b\r\n", True: b"Nats-Msg-Id: %b\r\n"}
 _TOPICS_AT_ONCE: Final = 16  # of one request; they share commits
 _RECORD_BYTES: Final = 256  # more than a message needs beside its content, in memory or on disk
 _TEXT_CHARS_MAX: Final = 1000  # an error can quote the client, and the protocol limits texts
 _PAUSE_S: Final = 0.01
-_is_subject: Final = re.compile(rb"(?!\$)[^\x00- \x7f]{1,1024}").fullmatch  # those with `$` have rules of their own
+# those with `$` have rules of their own
+_is_subject: Final = re.compile(rb"(?!\$)[^\x00- \x7f]{1,1024}").fullmatch
 
 
 class Producers:
@@ -144,7 +146,8 @@ class _Append:
         for start in range(0, batch.length, KAFKA_STEP_RECORDS):
             await self._take_turn()
             if stream and (barrier := self._broker.publisher.barrier) is not None and not barrier.is_current:
-                await wait(partial(barrier.hold, messages[start]))  # otherwise the step would see no results
+                # otherwise the step would see no results
+                await wait(partial(barrier.hold, messages[start]))
             self._step(batch, start, messages)
             while self._pending:
                 self._has_results.clear()
@@ -280,7 +283,8 @@ class _Append:
 
     def _make_room(self, partition: Partition, mailbox: Mailbox, messages: list[Publish], sequence: Sequence | None) -> None:
         if self._has_options or (sequence is not None and sequence.is_repeated):
-            return  # a duplicate needs no room, and neither does a message that replaces another one
+            # a duplicate needs no room, and neither does a message that replaces another one
+            return
         id_line = b"" if sequence is None else with_lines(b"", _ID_LINES[False] % sequence.record_id(len(messages) - 1))
         try:
             prechecks.make_room(partition, mailbox, messages, len(id_line))

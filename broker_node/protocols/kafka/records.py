@@ -10,11 +10,13 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-_START: Final = struct.Struct(">qiib")  # base offset, length of the rest, epoch of the leader, format version
+# base offset, length of the rest, epoch of the leader, format version
+_START: Final = struct.Struct(">qiib")
 _CHECKSUM: Final = struct.Struct(">I")
 # Attributes, offset of the last record, first and last time, id, epoch and sequence of the producer, number of records.
 _BATCH: Final = struct.Struct(">hiqqqhii")
-_UNCHECKED_BYTES: Final = 9  # the length does not include the base offset and itself, the checksum only what follows it
+# the length does not include the base offset and itself, the checksum only what follows it
+_UNCHECKED_BYTES: Final = 9
 _DELTA_MAX: Final = (1 << 31) - 1  # between the offsets of a batch
 _CONTROL: Final = 0x20  # attribute of a batch without messages
 _COMMIT_MARKER: Final = struct.pack(">hh", 0, 1)  # a key of a control record: its version and kind

@@ -44,7 +44,8 @@ log = logging.getLogger("mq9.kafka")
 REQUEST: Final = b"$mq9.IN.KAFKA.REQUEST"
 CANCEL: Final = b"$mq9.IN.KAFKA.CANCEL"
 _PARTITIONS_EXAMINED: Final = 16  # of a request, to find its broker
-_SMALL_BYTES: Final = 4096  # larger requests share PEER_QUEUE_BYTES_MAX: while they wait, they count as load of the broker
+# larger requests share PEER_QUEUE_BYTES_MAX: while they wait, they count as load of the broker
+_SMALL_BYTES: Final = 4096
 
 _Done = Callable[[Mq9Error | None, bytes], None]
 
@@ -103,7 +104,8 @@ class KafkaRelay:
         addresses = node.advertised(ADDRESS_FIELD)
         others = {name for name, address in addresses.items() if address == addresses[node.node] and name != node.node}
         self._has_shared_address |= bool(others)
-        if self._has_shared_address and node.isolation.is_isolated:  # only a new connection can reach another broker
+        # only a new connection can reach another broker
+        if self._has_shared_address and node.isolation.is_isolated:
             raise ProtocolError("this broker is cut off from the cluster")
         if not others or (leader := self._leader(client, body)) not in others:
             return None

@@ -58,7 +58,8 @@ class Sequence:
         self._id = b"%bkafka-producer.%x.%x.%b." % (owner, batch.producer, batch.epoch, mailbox.address)
         found = partition.writer.ids.find(mailbox, self._id)
         self._round, expected = divmod(found[0] if found is not None else 0 if self._is_new() else batch.sequence, _SEQUENCES)
-        known = (expected - batch.sequence) % _SEQUENCES  # records from the beginning of the batch on
+        # records from the beginning of the batch on
+        known = (expected - batch.sequence) % _SEQUENCES
         is_early = known > _SEQUENCES // 2
         gaps.check(self._id, expected, is_early=is_early)
         self._known = 0 if is_early else known

@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 _END: Final = -1  # instead of a time in ListOffsets
 _BEGINNING: Final = -2
 _GATHER_S: Final = 0.05
-_may_be_secret: Final = re.compile(r"[^._-]{16}").search  # without access control, a random word is the protection of a mailbox
+# without access control, a random word is the protection of a mailbox
+_may_be_secret: Final = re.compile(r"[^._-]{16}").search
 
 
 class _Read(NamedTuple):
@@ -75,7 +76,8 @@ class TopicRequests:
     async def metadata(self, client: KafkaClient, request: MetadataRequest) -> MetadataResponse:
         """Which topics exist, and which broker leads them."""
         names = await self._list(client) if request.topics is None else request.topics
-        silent: set[int] = set()  # leaders that have not replied; else each of their topics would wait for seconds
+        # leaders that have not replied; else each of their topics would wait for seconds
+        silent: set[int] = set()
         topics = [await self._describe(client, name, silent, is_listed=request.topics is None) for name in names]
         return MetadataResponse(self._brokers.addresses(), self._brokers.cluster_id, self._brokers.number, topics)
 
@@ -89,7 +91,8 @@ class TopicRequests:
             search = Search(is_of_all=True, rows_left=PATTERN_SCAN_MAX, pattern=prefix + b">")
             others = await self._find(page._replace(account=client.port.account.name, search=search))
             addresses += [each for each in others if has_grants or not _may_be_secret(each)]
-        in_use = filter(client.topic_names.is_full, addresses)  # a client forgets a topic that the list lacks
+        # a client forgets a topic that the list lacks
+        in_use = filter(client.topic_names.is_full, addresses)
         names = list(dict.fromkeys([*in_use, *map(client.names.short, addresses)]))[:KAFKA_TOPICS_LISTED_MAX]
         names = [name for name in names if name != AUDIT and (client.may_read(name) or client.may_write(name))]
         return [AUDIT, *names] if self._topics.has_audit(client) else names
@@ -113,7 +116,9 @@ class TopicRequests:
         try:
             if not is_listed:
                 await (client.find_to_write(name) if client.may_write(name) else client.find(name))
-        except UnavailableError:  # the partition remains, as with Kafka; otherwise the members of a group would give it up
+        except UnavailableError:
+            # the partition remains, as with Kafka; otherwise the members of a group would give it
+            # up
             silent.add(NO_BROKER if leader is None else leader)
             return _topic_metadata(name, [NO_BROKER])
         except Mq9Error:
@@ -213,7 +218,8 @@ class TopicRequests:
                 if records:
                     content = encode_batch(records)
                 elif read_offset > offset:
-                    content = encode_gap(read_offset - 1)  # else the client would read the deleted messages again and again
+                    # else the client would read the deleted messages again and again
+                    content = encode_gap(read_offset - 1)
         except Mq9Error as failure:
             return FetchedPartition(number, error_code(failure))
         reads.append(_Read(topic, records, end, read_offset < end))

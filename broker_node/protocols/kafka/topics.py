@@ -103,7 +103,8 @@ class MailboxTopic:
 
     def notify(self, owner: int, offset: int, wait_ms: int, on_record: Callable[[], None]) -> None:
         def on_fetched(failure: Mq9Error | None, _: list[Fetched]) -> None:
-            if failure is None or failure.code != "LIMIT_EXCEEDED":  # then the client gets no record before it asks again
+            # then the client gets no record before it asks again
+            if failure is None or failure.code != "LIMIT_EXCEEDED":
                 on_record()
 
         account = self._client.port.account.name

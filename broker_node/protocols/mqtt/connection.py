@@ -85,14 +85,16 @@ class MqttConnection(BaseSession[_Input]):
     _last: Disconnect | None = None  # of the client
     _is_connected: bool = False  # the CONNACK is sent
     _has_ended: bool = False
-    _is_called: bool = False  # the conversation bursts, and must not learn of the end before it has returned
+    # the conversation bursts, and must not learn of the end before it has returned
+    _is_called: bool = False
     _timer: Timer | None = None  # for the keep alive
 
     def __post_init__(self) -> None:
         BaseSession.__post_init__(self)
         self.lang = "mqtt"
         self._caller = self.make_port(self.id)
-        self._caller.presence.ping = lambda: True  # MQTT has no PING of the server: the next packet must do
+        # MQTT has no PING of the server: the next packet must do
+        self._caller.presence.ping = lambda: True
         self._parser = Parser(self.packet_bytes_max)
         self._deadline_s = self.started_s + MQTT_LOGIN_S
 
@@ -191,7 +193,8 @@ class MqttConnection(BaseSession[_Input]):
         is_secret = (asked.session_expiry_s or not connect.is_clean) and not has_users(self._broker.access)
         self.name = self._caller.name = HIDDEN if is_secret else hide_owner_tokens(connect.client_id[:_NAME_CHARACTERS])
         self.version = self._caller.version = "5.0" if connect.version == V5 else "3.1.1"
-        longest_s = self._manager.settings.mqtt_max_keep_alive_s if connect.version == V5 else 0  # 3.1.1 cannot learn it
+        # 3.1.1 cannot learn it
+        longest_s = self._manager.settings.mqtt_max_keep_alive_s if connect.version == V5 else 0
         self.keep_alive_s = min(connect.keep_alive_s or longest_s, longest_s or connect.keep_alive_s)
         if asked.authentication_method is not None:
             raise MqttError(Reason.BAD_AUTHENTICATION_METHOD, "use a user and a password, or a certificate")

@@ -43,8 +43,9 @@ class Feed:
     """One subscription to a mailbox, or the queue of the session."""
 
     __slots__ = (
-        "_after", "_broker", "_caller", "_confirmed", "_on_changed", "_pause_s", "_reader", "_second", "_timer", "_to_ack",
-        "_unconfirmed", "found", "group", "is_queue", "level", "number", "options", "source", "stamp", "state",
+        "_after", "_broker", "_caller", "_confirmed", "_on_changed", "_pause_s", "_reader",
+        "_second", "_timer", "_to_ack", "_unconfirmed", "found", "group", "is_queue", "level",
+        "number", "options", "source", "stamp", "state",
     )  # fmt: skip
 
     def __init__(
@@ -54,7 +55,8 @@ class Feed:
         self.source = source
         self.group = group
         self.is_queue = not source.topic
-        self.stamp: tuple[int, ...] = ()  # of the connection, if no other client reads for the group
+        # of the connection, if no other client reads for the group
+        self.stamp: tuple[int, ...] = ()
         self.options: Filter | None = None  # None: it is the queue, or it is not started
         self.state = State.CHECKED
         self.level = 0  # the first tier that may have messages; TIERS: none has
@@ -63,7 +65,8 @@ class Feed:
         self._caller = caller
         self._on_changed = on_changed
         self._reader = caller.reader(source.address, group, is_own=self.is_queue)
-        self._second = second_address(broker, source.address, tenant_of(caller))  # empty once it has found its mailbox
+        # empty once it has found its mailbox
+        self._second = second_address(broker, source.address, tenant_of(caller))
         self._after = [0] * TIERS
         self._unconfirmed: set[int] = set()  # on their way to the client
         self._confirmed: set[int] = set()  # by the client; their ACK is not durable yet

@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 
 _QUEUE: Final = ""  # in place of a pattern
 _INBOX: Final = INBOX_PREFIX.rstrip(b".")
-_SUBSCRIBE_WAIT_S: Final = 1.0  # most clients repeat their filters after the CONNACK, and expect topics that match them
+# most clients repeat their filters after the CONNACK, and expect topics that match them
+_SUBSCRIBE_WAIT_S: Final = 1.0
 _ROUND_MAX: Final = 256  # messages of one feed in a round: about 3 ms
 _OF_BROKER: Final = ("mq9-msg-id", "mq9-priority")
 
@@ -57,7 +58,7 @@ class MailboxFeeds:
     __slots__ = (
         "_awaited", "_broker", "_caller", "_feeds", "_is_closed", "_is_scheduled", "_last_number", "_outbox",
         "_session", "_subscriptions", "_unconfirmed",
-    )  # fmt: skip
+    )
 
     def __init__(self, broker: Broker, caller: Port, session: Session, outbox: Outbox, subscriptions: Subscriptions) -> None:
         self._broker = broker
@@ -66,7 +67,8 @@ class MailboxFeeds:
         self._outbox = outbox
         self._subscriptions = subscriptions
         self._feeds: dict[str, Feed] = {}  # by pattern; the one whose turn is next comes first
-        self._awaited: tuple[str, ...] = ()  # patterns with a token; all messages wait a short time for their SUBSCRIBE
+        # patterns with a token; all messages wait a short time for their SUBSCRIBE
+        self._awaited: tuple[str, ...] = ()
         self._last_number = 0
         self._unconfirmed = 0
         self._is_scheduled = self._is_closed = False
@@ -206,7 +208,8 @@ class MailboxFeeds:
         if room <= 0 or not busy:
             return
         if any(feed.found for feed in busy.values()):
-            return  # a mailbox of this broker has replied at once, and the next step sends its messages
+            # a mailbox of this broker has replied at once, and the next step sends its messages
+            return
         first = min(busy, key=lambda pattern: busy[pattern].level)
         self._feeds[first] = self._feeds.pop(first)
         for pattern, feed in busy.items():
@@ -239,7 +242,8 @@ class MailboxFeeds:
     def _packet(self, source: MailboxFilter, options: Filter, item: Fetched) -> Publish | None:
         """None: the message has expired."""
         message, clock = item.message, self._broker.clock
-        reply = b"" if message.reply.startswith(_INBOX) else message.reply  # an inbox has got the reply to the SEND
+        # an inbox has got the reply to the SEND
+        reply = b"" if message.reply.startswith(_INBOX) else message.reply
         packet = packet_of(source.topic_of(item.tier), reply, message.header, message.payload, clock.wall_ms(), of_mailbox=True)
         if packet is None:
             return None
@@ -262,7 +266,8 @@ class MailboxFeeds:
         elif reason != Reason.PACKET_TOO_LARGE:
             feed.on_refused(msg_id, Outcome.DEAD, f"the MQTT client has refused the message with the reason code {reason:#x}")
         else:
-            outcome = Outcome.RETRY if feed.source.share else Outcome.DEAD  # another member may take larger packets
+            # another member may take larger packets
+            outcome = Outcome.RETRY if feed.source.share else Outcome.DEAD
             feed.on_refused(msg_id, outcome, "the message is larger than the maximum packet size of the MQTT client")
         if qos > 1 or feed.state is State.ENDED:
             feed.acknowledge()  # for QoS 2: before the session forgets the packet id

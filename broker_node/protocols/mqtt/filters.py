@@ -53,7 +53,8 @@ class _Change:
     stored: list[Filter] = field(default_factory=list)  # of earlier portions
     accepted: dict[int, Filter] = field(default_factory=dict)  # of this portion, by position
     new: set[str] = field(default_factory=set)  # the patterns that the client did not have
-    checked: set[str] = field(default_factory=set)  # the patterns that must be as before if they are refused
+    # the patterns that must be as before if they are refused
+    checked: set[str] = field(default_factory=set)
     checks: int = 1  # that have not ended
     text: str | None = None  # of the first refusal
     refused: str = ""  # its pattern
@@ -69,7 +70,7 @@ class Filters:
     """All filters of one client. While they change, the link is paused, so that later packets see the change."""
 
     __slots__ = ("_broker", "_counted", "_feeds", "_is_closed", "_levels", "_link", "_session", "_subscriptions", "_turns",
-                 "_warnings")  # fmt: skip
+                 "_warnings")
 
     def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions, feeds: Feeds) -> None:
         self._broker, self._link, self._session = broker, link, session

@@ -141,7 +141,8 @@ class MailboxSender:
 
     def __init__(self, broker: Broker, port: Port) -> None:
         self._broker, self._port = broker, port
-        self._found: dict[bytes, None] = {}  # addresses that need no `second_address`; an empty set is larger
+        # addresses that need no `second_address`; an empty set is larger
+        self._found: dict[bytes, None] = {}
 
     def send(self, sends: list[tuple[str, Message, Done]]) -> None:
         """Store consecutive publications, each with its topic. Their results can come in any order."""
@@ -160,7 +161,8 @@ class MailboxSender:
         if not second:
             self._port.send(address, messages)
             return
-        for message, on_sent in messages:  # a burst would get no results after the end of the connection
+        # a burst would get no results after the end of the connection
+        for message, on_sent in messages:
             self._port.send(address, [(message, partial(self._on_tried, address, second, message, on_sent))])
 
     def _on_tried(self, address: bytes, second: bytes, message: Message, done: Result[Sent], result: Sent | Mq9Error) -> None:

@@ -27,18 +27,20 @@ if TYPE_CHECKING:
 
 _BYTES_MAX: Final = MQTT_WAITING_BYTES_MAX // 2
 _PLACE_BYTES: Final = 400
-_BLOCK_BYTES: Final = 2048  # the line reserves its memory in blocks, and the timer returns what is unused
+# the line reserves its memory in blocks, and the timer returns what is unused
+_BLOCK_BYTES: Final = 2048
 _STEP: Final = 256  # entries that leave together
 
 _Key = int | str  # of a place: the hash of its message. Of a live message: its topic
-_Entry = tuple[_Key, float, int, Publish | None]  # also the time of its arrival, its size, and the live message
+# also the time of its arrival, its size, and the live message
+_Entry = tuple[_Key, float, int, Publish | None]
 
 
 class Order:
     """The line of one connection."""
 
     __slots__ = ("_account", "_all_waiting", "_backlog_id", "_broker", "_bytes", "_count", "_has_backlog", "_is_idle", "_line",
-                 "_numbers", "_outbox", "_reached_s", "_reserved_bytes", "_timer", "held", "is_busy")  # fmt: skip
+                 "_numbers", "_outbox", "_reached_s", "_reserved_bytes", "_timer", "held", "is_busy")
 
     def __init__(self, broker: Broker, session: Session, outbox: Outbox, all_waiting: Shares, account: str) -> None:
         self.held = 0  # live messages in the line
@@ -48,7 +50,8 @@ class Order:
         self._line: OrderedDict[int, _Entry] = OrderedDict()  # by number
         self._numbers: dict[_Key, list[int]] = {}
         self._count = self._bytes = self._reserved_bytes = 0
-        self._backlog_id = session.last_id  # these messages are older than the connection, and before the whole line
+        # these messages are older than the connection, and before the whole line
+        self._backlog_id = session.last_id
         self._has_backlog = session.last_id > 0
         self._is_idle = False
         self._reached_s = 0.0  # the queue has delivered what it had at this time

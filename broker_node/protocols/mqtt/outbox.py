@@ -55,7 +55,7 @@ class Outbox:
 
     __slots__ = ("_account", "_aliases", "_aliases_max", "_all_waiting", "_bytes_max", "_clock", "_in_flight", "_is_closed",
                  "_last_id", "_link", "_releasing", "_resumed", "_session", "_waiting", "_waiting_bytes", "_window", "on_room",
-                 "receive_maximum")  # fmt: skip
+                 "receive_maximum")
 
     def __init__(self, link: Link, session: Session, wishes: Properties, all_waiting: Shares, clock: Clock) -> None:
         """`wishes` are the properties of the CONNECT. `all_waiting` counts the waiting bytes of all clients."""
@@ -66,10 +66,13 @@ class Outbox:
         self._bytes_max = wishes.maximum_packet_size or 0
         self._aliases_max = min(wishes.topic_alias_maximum or 0, MQTT_TOPIC_ALIASES_MAX)
         self._aliases: dict[str, int] = {}
-        self._in_flight: dict[int, tuple[int, int, Received]] = {}  # by id, until PUBACK or PUBREC: QoS, number, callback
-        self._releasing: dict[int, int] = {}  # by id, from PUBREC to PUBCOMP: the entry in `Session.released`
+        # by id, until PUBACK or PUBREC: QoS, number, callback
+        self._in_flight: dict[int, tuple[int, int, Received]] = {}
+        # by id, from PUBREC to PUBCOMP: the entry in `Session.released`
+        self._releasing: dict[int, int] = {}
         self._resumed = dict.fromkeys(sorted(session.released))  # of earlier connections
-        self._waiting: deque[_Waiting] | None = None  # None instead of empty: a deque needs 600 bytes
+        # None instead of empty: a deque needs 600 bytes
+        self._waiting: deque[_Waiting] | None = None
         self._waiting_bytes = 0
         self._all_waiting, self._account = all_waiting, link.caller.account.name
         self._last_id = 0
@@ -141,7 +144,8 @@ class Outbox:
 
     def _hold(self, packet: Publish, number: int, on_received: Received) -> None:
         size = size_of(packet)
-        is_large = self._waiting_bytes > 2 * MQTT_RETAINED_PAGE_BYTES  # a client with less is not the cause of a lack of memory
+        # a client with less is not the cause of a lack of memory
+        is_large = self._waiting_bytes > 2 * MQTT_RETAINED_PAGE_BYTES
         if self._waiting_bytes > MQTT_WAITING_BYTES_MAX or (is_large and not self._all_waiting.has_room(self._account, size)):
             self._link.close(Reason.QUOTA_EXCEEDED, "the client confirms its messages too slowly")
             return
@@ -156,7 +160,8 @@ class Outbox:
 
     def _transmit(self, packet: Publish, number: int, on_received: Received) -> None:
         if packet.qos:
-            if not packet.packet_id or packet.packet_id in self._in_flight:  # several mailboxes have the same numbers
+            # several mailboxes have the same numbers
+            if not packet.packet_id or packet.packet_id in self._in_flight:
                 packet.packet_id = self._live_id(packet.qos)
             self._in_flight[packet.packet_id] = packet.qos, number, on_received
         self._link.send(self._with_alias(packet) if self._aliases_max else packet)
@@ -237,7 +242,8 @@ class Outbox:
     def _forget(self, entry: int) -> None:
         if entry in self._session.released:
             self._session.released.remove(entry)
-            self._session.save_packet_ids(ignore_result)  # otherwise the next connection only gets a needless PUBREL
+            # otherwise the next connection only gets a needless PUBREL
+            self._session.save_packet_ids(ignore_result)
 
     def _drain(self) -> None:
         while self._waiting and self._can_leave(self._waiting[0].packet):

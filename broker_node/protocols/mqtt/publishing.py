@@ -56,7 +56,8 @@ class DeviceTerms(Terms):
     qos: int = 0
     sender: bytes = b""  # the address of its session
     is_repeated: bool = False  # its live subscribers have it already
-    groups: set[bytes] | None = None  # the queue groups that have got it, if its copies are made later
+    # the queue groups that have got it, if its copies are made later
+    groups: set[bytes] | None = None
 
 
 def spread(broker: Broker, port: Port, packet: Publish, message: Message, terms: DeviceTerms) -> None:

@@ -53,7 +53,9 @@ class _Receipt(msgspec.Struct):
     topic: str
     is_ready: bool = False
     failure: Mq9Error | None = None
-    once_id: bytes = b""  # of a message with QoS 2 that live subscribers have got, until the session has stored its packet id
+    # of a message with QoS 2 that live subscribers have got, until the session has stored its
+    # packet id
+    once_id: bytes = b""
     is_stored: bool = False
 
 
@@ -61,7 +63,7 @@ class Receipts:
     """Everything that one client publishes."""
 
     __slots__ = ("_aliases", "_broker", "_due", "_has_warned", "_is_closed", "_is_paused", "_link", "_sender", "_session",
-                 "_subscriptions", "_unreleased")  # fmt: skip
+                 "_subscriptions", "_unreleased")
 
     def __init__(self, broker: Broker, link: Link, session: Session, subscriptions: Subscriptions) -> None:
         self._broker, self._link, self._session = broker, link, session
@@ -178,11 +180,12 @@ class Receipts:
         """The client cannot learn that its message is dropped, so the operator must."""
         if failure is not None and not self._has_warned:
             self._has_warned = True
-            caller, cause = self._link.caller, CODES[failure.code].doc if failure.code in CODES else ""  # no secret address
+            # no secret address
+            caller, cause = self._link.caller, CODES[failure.code].doc if failure.code in CODES else ""
             log.warning(
                 "the broker drops a publication of the MQTT client %r from %s: %s. %s",
                 caller.name, caller.actor.address, failure.code, cause,
-            )  # fmt: skip
+            )
 
     def _on_stored(self, receipt: _Receipt, failure: Mq9Error | None) -> None:
         receipt.is_stored = failure is None

@@ -19,7 +19,8 @@ from mq9.nats.frames import Publish as Message
 if TYPE_CHECKING:
     from broker_node.core import Broker
 
-_NEWER_MAX: Final = 10_000  # subjects that change until a page is delivered; with more, the page is read again
+# subjects that change until a page is delivered; with more, the page is read again
+_NEWER_MAX: Final = 10_000
 
 
 @dataclass(slots=True, eq=False)
@@ -38,7 +39,7 @@ class RetainedReader:
     """
 
     __slots__ = ("_broker", "_client", "_deliver", "_due", "_found", "_has_room", "_is_busy", "_new", "_newer", "_pause_s",
-                 "_searches")  # fmt: skip
+                 "_searches")
 
     def __init__(
         self, broker: Broker, client: Port, has_room: Callable[[], bool], deliver: Callable[[Filter, Message], None]
@@ -48,7 +49,8 @@ class RetainedReader:
         self._new: dict[str, Filter] = {}  # this and the next one: by pattern
         self._due: dict[str, _Search] = {}
         self._searches: list[_Search] = []  # the one whose turn it is comes first
-        self._found: Iterator[None] | None = None  # delivers a page in small steps, filter after filter
+        # delivers a page in small steps, filter after filter
+        self._found: Iterator[None] | None = None
         self._is_busy = False
         self._newer: set[bytes] | None = None  # from the request for a page until it is delivered
         self._pause_s = 0.0

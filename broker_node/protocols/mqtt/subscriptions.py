@@ -99,22 +99,26 @@ class Subscriptions:
     """The `Receiver` of the core subscriptions of one client."""
 
     __slots__ = ("_broker", "_by_pattern", "_checked", "_client_id", "_converter", "_exact", "_is_closed", "_last_match", "_link",
-                 "_outbox", "_session", "_states", "_wild", "order", "own", "retained")  # fmt: skip
+                 "_outbox", "_session", "_states", "_wild", "order", "own", "retained")
 
     def __init__(self, converter: Converter, link: Link, session: Session, outbox: Outbox, order: Order, client_id: str) -> None:
         self.order, self._client_id = order, client_id
-        self.own: OrderedDict[int, bytes] | None = None  # see `mark_own`; None: no filter has had the option No Local
+        # see `mark_own`; None: no filter has had the option No Local
+        self.own: OrderedDict[int, bytes] | None = None
         self._broker = converter.broker
         self._is_closed = False
-        self._states: dict[bytes, int] = {}  # by subject: the place of a retained message in `order`; 0: a newer one was faster
+        # by subject: the place of a retained message in `order`; 0: a newer one was faster
+        self._states: dict[bytes, int] = {}
         self._checked = link.caller.access  # all subscriptions agree with these grants
         self.retained = RetainedReader(self._broker, link.caller, self._takes_retained, self._deliver_retained)
         self._converter = converter
         self._link, self._session, self._outbox = link, session, outbox
-        self._by_pattern: dict[str, tuple[Filter, list[_Live]]] = {}  # without its grant, a filter has no subscriptions
+        # without its grant, a filter has no subscriptions
+        self._by_pattern: dict[str, tuple[Filter, list[_Live]]] = {}
         self._exact: dict[bytes, _Live] = {}  # this and `_wild`: all that are not shared
         self._wild: Sublist | None = None
-        self._last_match: tuple[bytes, list[_Live]] | None = None  # each subscription that matches a message asks for it
+        # each subscription that matches a message asks for it
+        self._last_match: tuple[bytes, list[_Live]] | None = None
 
     # --- Filters --------------------------------------------------------------------------------------------------
 
@@ -128,7 +132,8 @@ class Subscriptions:
         group, pattern = split_share(wanted.pattern)
         queue = queue_of(group, pattern)
         subs: list[_Live] = []
-        for subject in to_subjects(pattern):  # of `a/#`, the grant for `a.>` is necessary, and that for `a` is not
+        # of `a/#`, the grant for `a.>` is necessary, and that for `a` is not
+        for subject in to_subjects(pattern):
             sub = _Live(self._link.caller, subject, queue, b"%d" % next(_sids), wanted=wanted)
             if not self._link.permissions.may_subscribe(sub):
                 break
@@ -240,7 +245,8 @@ class Subscriptions:
             return message
         while len(self.own) > len(self._broker.fanout.waiting):
             self.own.popitem(last=False)
-        header = bytes(memoryview(message.header))  # a new object, because the header is never empty: it has the QoS
+        # a new object, because the header is never empty: it has the QoS
+        header = bytes(memoryview(message.header))
         self.own[id(header)] = header
         return Message(message.subject, message.reply, header, message.payload)
 
@@ -253,7 +259,8 @@ class Subscriptions:
         if self._checked is not self._link.caller.access and not self._may_read(subject):
             return
         is_persistent = self._session.is_persistent
-        if is_persistent and not sub.queue:  # until a change is stored, the former filters fill the queue
+        # until a change is stored, the former filters fill the queue
+        if is_persistent and not sub.queue:
             stored = self._session.filters
             filters = [stored[each.wanted.pattern] for each in subs if each.wanted.pattern in stored]
         else:

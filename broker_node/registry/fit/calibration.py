@@ -25,7 +25,9 @@ class Calibration(NamedTuple):
 
     space: str
     common: Vectors  # one row: the direction of the mean
-    scale: float  # for the cosine of centred vectors; below 1 for a model with more chance similarity than the default one
+    # for the cosine of centred vectors; below 1 for a model with more chance similarity than the
+    # default one
+    scale: float
 
     def centred(self, vectors: Vectors) -> Vectors:
         """Rows of length 1, without the common direction. A text that has no other one matches nothing."""

@@ -88,7 +88,8 @@ class Fit(NamedTuple):
     candidates: tuple[Candidate, ...] = ()
     threshold: float = CONFIDENCE_DEFAULT
     mode: str = SEMANTIC
-    is_ordered: bool = False  # the agents that fit are not equal: the first one that can take a message gets it
+    # the agents that fit are not equal: the first one that can take a message gets it
+    is_ordered: bool = False
 
     @property
     def fitting(self) -> list[Candidate]:

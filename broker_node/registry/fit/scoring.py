@@ -24,11 +24,13 @@ from broker_node.registry.fit.words import PAIR_WEIGHT, coverage, pairs, phrase,
 from broker_node.registry.language import is_english
 from broker_node.registry.tokenizer import WordPiece
 
-OUTLIER_COSINE: Final = 0.55  # the mean would drown an example that is less similar to it, so this one also counts alone
+# the mean would drown an example that is less similar to it, so this one also counts alone
+OUTLIER_COSINE: Final = 0.55
 OUTLIER_HANDICAP: Final = 0.1
 WORDS_BONUS_MAX: Final = 0.4
 WORDS_HALF_WEIGHT: Final = 2.5
-EXAMPLES_HANDICAP: Final = 0.105  # examples are requests, so they are nearer to any request than a description is
+# examples are requests, so they are nearer to any request than a description is
+EXAMPLES_HANDICAP: Final = 0.105
 EXAMPLES_FOR_HANDICAP: Final = 5  # a card with fewer gets a part of it
 LONG_REQUEST_BONUS: Final = 0.015  # details move a request away from a description
 LONG_REQUEST_TERMS: Final = (3, 6)  # the bonus grows between these
@@ -141,6 +143,7 @@ def _bonus(wanted: Wanted, ability: Ability) -> float:
     common = weight(wanted.terms & ability.terms)
     if wanted.is_english:
         common += PAIR_WEIGHT * len(wanted.pairs & ability.pairs)
-    elif common:  # all words of other languages seem rare, so they count only if they are most of the request
+    elif common:
+        # all words of other languages seem rare, so they count only if they are most of the request
         common *= (common / weight(wanted.terms)) ** 2
     return WORDS_BONUS_MAX * common / (common + WORDS_HALF_WEIGHT) + NAMED_BONUS * (wanted.phrase in ability.phrases)

@@ -16,8 +16,10 @@ from broker_node.registry.fit.query import FITS, FITTING_MAX, LESS_FIT, NEAREST_
 
 EVEN_SCORE: Final = 0.345  # has the confidence 0.5
 SCORE_PER_LOGIT: Final = 0.1
-EVEN_COVERAGE: Final = 0.7  # without a model: two of three words are too few, since the third can be the verb
-SAME_WORDING_MARGIN: Final = 0.35  # the name of an agent is in its vectors, and changes the score by up to this much
+# without a model: two of three words are too few, since the third can be the verb
+EVEN_COVERAGE: Final = 0.7
+# the name of an agent is in its vectors, and changes the score by up to this much
+SAME_WORDING_MARGIN: Final = 0.35
 MARGIN_SHARE: Final = 0.2  # of the best score
 LIKENESS_MIN: Final = 0.8  # the cosine of two abilities that say the same in other words
 
@@ -77,7 +79,8 @@ def contenders(query: FitQuery, matches: list[Match]) -> list[Match]:
 
 def decide(query: FitQuery, found: Iterable[Match], mode: str) -> Fit:
     """The answer to a query, from the matches of all brokers."""
-    matches = ranked({each.candidate.name: each for each in found}.values())  # two brokers can report a slot that moves
+    # two brokers can report a slot that moves
+    matches = ranked({each.candidate.name: each for each in found}.values())
     equal = fitting(query, matches)
     candidates = [replace(each.candidate, verdict=FITS) for each in _cut(query, equal)]
     for candidate, _ in _without(matches, equal)[:NEAREST_MAX]:

@@ -28,7 +28,8 @@ from mq9.cli.backup_moment import back_up_parts, remote_part
 from mq9.errors import Mq9Error
 
 PROTOCOL: Final = "v4.channel.k8s.io"  # the first byte of each message is the number of its channel
-CONNECT_ATTEMPTS: Final = 3  # for each command, so that one handshake without a reply does not end the whole backup
+# for each command, so that one handshake without a reply does not end the whole backup
+CONNECT_ATTEMPTS: Final = 3
 STDIN, STDOUT, STDERR, RESULT = 0, 1, 2, 3
 STATUS: Final = ["mq9-entrypoint", "cluster", "status", "--json"]
 # The copy needs much space, so it is not in /tmp. An interrupted backup leaves its copy behind, which the next one deletes.
@@ -115,11 +116,13 @@ class Pods:
         headers = {"Authorization": f"Bearer {self._token.read_text().strip()}"}
         with ExitStack() as stack:
             for attempts_left in reversed(range(CONNECT_ATTEMPTS)):
-                try:  # The proxy of the store is not for the Kubernetes API. A backup can be silent for hours.
+                # The proxy of the store is not for the Kubernetes API. A backup can be silent for
+                # hours.
+                try:
                     stream = stack.enter_context(connect(
                         f"{self._url}/{pod}/exec?{query}", ssl=self._tls, additional_headers=headers,
                         subprotocols=[PROTOCOL], proxy=None, max_size=None, ping_timeout=None,  # type: ignore[list-item]  # Subprotocol is a str
-                    ))  # fmt: skip
+                    ))
                 except (OSError, WebSocketException) as failure:
                     if not attempts_left or (isinstance(failure, InvalidStatus) and failure.response.status_code < 500):
                         sys.exit(f"{pod}: {failure}")

@@ -19,7 +19,8 @@ from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any, Final
 
-CHARACTERS: Final = string.ascii_letters + string.digits  # as in the values that the chart generates
+# as in the values that the chart generates
+CHARACTERS: Final = string.ascii_letters + string.digits
 LENGTH: Final = 40
 TIMEOUT_S: Final = 30
 

@@ -47,7 +47,8 @@ def obstacles(pages: list[Any], stateful_set: str, kept: int) -> Iterator[str]:
     staying = {f"{stateful_set}-{number}" for number in range(kept)}
     members = [page["cluster"] for page in pages if "cluster" in page]
     storing = {member["node"] for member in members if member["slots_led"] or member["slots_followed"]}
-    leaving = sorted(name for name in storing - staying if name.startswith(f"{stateful_set}-"))  # workers have other names
+    # workers have other names
+    leaving = sorted(name for name in storing - staying if name.startswith(f"{stateful_set}-"))
     if leaving and not kept:
         yield f"This release has become a cluster, and mode=single cannot read its data: {RESTORE}."
     elif leaving:

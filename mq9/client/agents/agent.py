@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("mq9.client")
 
 TTL_S: Final = 86_400  # an agent that stays away for a day is removed
-FAILED_END_TIMEOUT_S: Final = 2.0  # a program that ends with an exception or a signal does not wait long for its broker
+# a program that ends with an exception or a signal does not wait long for its broker
+FAILED_END_TIMEOUT_S: Final = 2.0
 
 
 class Agent:
@@ -113,7 +114,8 @@ class Agent:
         try:
             reply = await self._client.channel.register(card, headers={LEASE_HEADER: lease_id})
         except BaseException as failure:  # also a cancellation
-            if not isinstance(failure, (RequestError, CapacityError)):  # the broker may have registered the agent
+            # the broker may have registered the agent
+            if not isinstance(failure, (RequestError, CapacityError)):
                 heartbeats.replace_lease()
             raise
         self._instance.lease_id = lease_id if reply.get("leased") else ""
@@ -131,7 +133,8 @@ class Agent:
 
     async def _is_only_instance(self, timeout_s: float | None) -> bool:
         """Whether no other instance has registered. An older broker would unregister it too."""
-        fields = {"name": f"{self.name}*" if self.name.endswith("*") else self.name}  # a star at the end stands for any text
+        # a star at the end stands for any text
+        fields = {"name": f"{self.name}*" if self.name.endswith("*") else self.name}
         agents = (await self._client.command("AGENT.DISCOVER", fields=fields, timeout_s=timeout_s))["agents"]
         return any(each.get("revision") == 1 and each.get("instance") == self._identity["instance"] for each in agents)
 
@@ -171,7 +174,8 @@ class Agent:
         try:
             reply = await client.channel.command("AGENT.REPORT", (), self._identity | report | own, headers, client.timeout_s)
         finally:
-            if reply is None or report is not self._report:  # a newer report may have overtaken this one
+            # a newer report may have overtaken this one
+            if reply is None or report is not self._report:
                 self._instance.is_report_due = True
         self._instance.lease_id = headers.get(LEASE_HEADER, "") if reply.get("leased") else ""
 

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.client")
 
-MAX_DELIVER: Final = 20  # a message fails for good after 64 minutes: another service can be unavailable for an hour
+# a message fails for good after 64 minutes: another service can be unavailable for an hour
+MAX_DELIVER: Final = 20
 RETRY_DELAY_S: Final = (1, 2, 5, 10, 30, 60, 120, 300)  # the last one repeats
 
 
@@ -81,11 +82,11 @@ class AgentMailbox:
         return await self._client.mailbox_create(
             address, exist_ok=True, max_deliver=MAX_DELIVER, retry_delay_s=[*RETRY_DELAY_S],
             dead_letter=dead_letter_address(address), agent=None if self._chosen else self._name,
-        )  # fmt: skip
+        )
 
     def _warn_if_public(self, mailbox: MailboxInfo) -> None:
         if self._key and "~" not in mailbox.mail_address and not self._client.channel.connection.needs_credentials:
             log.warning(
                 "every client can read the mailbox %s of the agent %s, because it has no owner. To make it private, remove it "
                 "when it is empty, and start the agent again", mailbox.mail_address, self._name,
-            )  # fmt: skip
+            )

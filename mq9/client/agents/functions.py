@@ -33,7 +33,8 @@ from mq9.protocol.reason import describe
 
 log = logging.getLogger("mq9.client")
 
-LEFT_THREADS_MAX: Final = 16  # threads that still run after their time limit; with more, the worker waits for its thread
+# threads that still run after their time limit; with more, the worker waits for its thread
+LEFT_THREADS_MAX: Final = 16
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
@@ -94,7 +95,8 @@ class Function:
         try:
             arguments: list[Any] = [self._convert(message)]
         except TaskFailed as refusal:
-            task.link.final_errors += (refusal,)  # this pauses a task that an earlier release has accepted
+            # this pauses a task that an earlier release has accepted
+            task.link.final_errors += (refusal,)
             raise
         if self._has_task:
             arguments.append(task if self._threads is None else SyncRunningTask(task))

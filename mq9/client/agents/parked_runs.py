@@ -26,7 +26,8 @@ class ParkedRuns:
 
     def __init__(self) -> None:
         self._by_id: dict[str, Parked] = {}
-        self._without_message: set[RunningTask] = set()  # also those that are evicted, until they have ended
+        # also those that are evicted, until they have ended
+        self._without_message: set[RunningTask] = set()
 
     def __contains__(self, task_id: str) -> bool:
         return task_id in self._by_id

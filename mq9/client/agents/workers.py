@@ -61,7 +61,8 @@ class WorkerPlan:
         self._started: tuple[Consumer, Reading, str] | None = None
 
     def start(self, consumer: Consumer, reading: Reading) -> Workers:
-        address = consumer.owner.own_agents.get(consumer.mail_address, consumer.mail_address)  # it may be an agent's name
+        # it may be an agent's name
+        address = consumer.owner.own_agents.get(consumer.mail_address, consumer.mail_address)
         self._started = consumer, reading, address
         reading.heartbeats.on_worker_started(address)
         return Workers(consumer.owner, reading, consumer, self._function)
@@ -83,8 +84,10 @@ class Workers:
         self._function = function
         # By attempt, because a function that was stopped can still run when the next attempt for its message begins.
         self._running: dict[RunningTask, tuple[asyncio.Task[Any], Message]] = {}
-        self._unwatched: dict[RunningTask, float] = {}  # those of tasks, with their start; the oldest first
-        self._watchers: dict[RunningTask, asyncio.Task[None]] = {}  # those that have run for WATCH_AFTER_S
+        # those of tasks, with their start; the oldest first
+        self._unwatched: dict[RunningTask, float] = {}
+        # those that have run for WATCH_AFTER_S
+        self._watchers: dict[RunningTask, asyncio.Task[None]] = {}
         self._loop = asyncio.get_running_loop()
         self._base_context = copy_context()  # of watchers and new workers: not that of one function
         self._has_timer = False  # for the oldest unwatched task
@@ -222,7 +225,8 @@ class Workers:
                 await task.load()
             return await self._function(task)
         except BaseException as failure:  # a question and a cancellation end the function too
-            if self._is_stopping or not self._consumer.is_running:  # also a second signal, which ends the program
+            # also a second signal, which ends the program
+            if self._is_stopping or not self._consumer.is_running:
                 raise
             if task.stopped_by is None and not task.is_suspended:
                 if isinstance(failure, ExceptionGroup) and (deciding := _deciding(task, failure)) is not failure:
@@ -263,7 +267,8 @@ class Workers:
 
     def _on_limit(self, task: RunningTask, message: Message, limit_s: float) -> None:
         if (lease := self._consumer.lease_of_attempt(message)) is not None:
-            lease.unfinished.pop(message.msg_id, None)  # no more renewals, also if the function needs long to end
+            # no more renewals, also if the function needs long to end
+            lease.unfinished.pop(message.msg_id, None)
         self._stop(task, too_long(limit_s))
 
     def _begin_watches(self) -> None:
@@ -382,7 +387,8 @@ def _traceback(failure: Exception, payload_max: int) -> str:
     while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("mq9.client."):
         frames = frames.tb_next
     text = "".join(traceback.format_exception(type(failure), failure, frames)).encode(errors="replace").decode()
-    half = min(TRACEBACK_CHARS_MAX, payload_max // 12) // 2  # in JSON, a character has up to 6 bytes
+    # in JSON, a character has up to 6 bytes
+    half = min(TRACEBACK_CHARS_MAX, payload_max // 12) // 2
     return text if len(text) <= 2 * half else f"{text[:half]}\n...\n{text[-half:]}"
 
 

@@ -55,7 +55,8 @@ class AckSender:
         self._is_idle = False  # `run` waits for work
         self._is_woken = False
         self._waiters: dict[int, asyncio.Future[bool]] = {}  # by message
-        self._unanswered: list[tuple[Lease, list[Message]]] = []  # the broker recognizes only the same batch again
+        # the broker recognizes only the same batch again
+        self._unanswered: list[tuple[Lease, list[Message]]] = []
         self._reported_over = 0  # the connection of the acknowledgements without a reply
         self._timer: asyncio.TimerHandle | None = None  # for the next confirmation
 
@@ -179,7 +180,8 @@ class AckSender:
         except DeliveryLost as lost:
             if len(messages) > 1:  # some of them may still be leased
                 await self._acknowledge_all([(lease, [message]) for message in messages])
-            elif self._inflight.lease_of(msg_ids[0]) in (lease, None):  # otherwise it has arrived again, for the next batch
+            elif self._inflight.lease_of(msg_ids[0]) in (lease, None):
+                # otherwise it has arrived again, for the next batch
                 log.info("cannot acknowledge: %s", lost)
                 self._inflight.on_ack_rejected(messages[0], is_finished=msg_ids[0] not in self._waiters)
                 self._resolve(msg_ids, False)

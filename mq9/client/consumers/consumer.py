@@ -52,10 +52,14 @@ log = logging.getLogger("mq9.client")
 GROUP_DEFAULT: Final = "default"
 WAIT_S: Final = 5.0  # of a FETCH; after it, an idle consumer waits with a window
 EMPTY_WAIT_S: Final = 0.5  # the same with `until_empty`
-FETCH_AHEAD_MAX: Final = 250  # with 100, a message costs the broker and the client a fifth more time
-CLOSE_DELAY_S: Final = 0.1  # a returned message waits until the connection is closed, so that its FETCH does not get it again
-NEXT_ATTEMPT_DELAY_S: Final = 0.2  # a message waits this long if the function for its previous attempt has not ended
-CLEAN_UP_S: Final = 2.0  # a function that is stopped has this time, for example to roll back a transaction
+# with 100, a message costs the broker and the client a fifth more time
+FETCH_AHEAD_MAX: Final = 250
+# a returned message waits until the connection is closed, so that its FETCH does not get it again
+CLOSE_DELAY_S: Final = 0.1
+# a message waits this long if the function for its previous attempt has not ended
+NEXT_ATTEMPT_DELAY_S: Final = 0.2
+# a function that is stopped has this time, for example to roll back a transaction
+CLEAN_UP_S: Final = 2.0
 
 Result = TypeVar("Result")
 
@@ -135,7 +139,8 @@ class Consumer:
 
     _function: Work | None = None
     _pattern: Consumer | None = None  # of which this is a member: see patterns.py
-    _work_task: asyncio.Task[None] | None = None  # runs the workers, or waits for the end of the loop
+    # runs the workers, or waits for the end of the loop
+    _work_task: asyncio.Task[None] | None = None
 
     def __init__(
         self,
@@ -166,7 +171,8 @@ class Consumer:
         if limit < 1:
             raise error("INVALID_REQUEST", reason="num_msgs must be at least 1")
         self._lease_s = options.get("ack_wait_s", ACK_WAIT_MS_DEFAULT / 1000)
-        self._is_reply_missing = False  # of the last FETCH: it may have leased messages to this connection
+        # of the last FETCH: it may have leased messages to this connection
+        self._is_reply_missing = False
         self._fetch_options = FetchOptions(fence=True, ack_wait_s=self._lease_s)
         for name in ("deliver", "from_time", "from_id", "force_deliver"):
             if name in options:
@@ -184,7 +190,8 @@ class Consumer:
         self._closed = Signal()  # later than `_ended`: the last FETCH has ended too
         self._unhandled: dict[str, list[Returned]] = {"release": [], "retry": []}  # by outcome
         self._workers: RunningWorkers | None = None  # from `start` on, if there is a function
-        self._loop_task: asyncio.Task[Any] | None = None  # the task whose `async for` loop handles a message
+        # the task whose `async for` loop handles a message
+        self._loop_task: asyncio.Task[Any] | None = None
         # From `start` on:
         self._reading: Reading
         self._client: CommandClient  # on the background thread
@@ -192,7 +199,8 @@ class Consumer:
         self._window: Window
         self._program: asyncio.AbstractEventLoop
         self._fetching: anyio.CancelScope
-        self._task: asyncio.Task[None] | None = None  # may run longer than the workers: until the last FETCH has its response
+        # may run longer than the workers: until the last FETCH has its response
+        self._task: asyncio.Task[None] | None = None
 
     # --- Starting and stopping --------------------------------------------------------------------------------
 
@@ -288,7 +296,8 @@ class Consumer:
         if self._function is None and (self._loop_task is None or self.waits_for_caller):
             await self.stop()
         elif self.is_running and _running_for.get() is not self:
-            await self._ended.wait()  # the workers end by themselves; a loop in another task stops the consumer
+            # the workers end by themselves; a loop in another task stops the consumer
+            await self._ended.wait()
 
     async def stop(self) -> None:
         """Stop now: cancel the function, acknowledge the handled messages, return all others.
@@ -366,14 +375,16 @@ class Consumer:
                 self._ended.set()
                 if self._function is not None:
                     self._function.close()
-        await self._return_unhandled(CLOSE_DELAY_S)  # messages are left only if `close` has cancelled the fetch task
+        # messages are left only if `close` has cancelled the fetch task
+        await self._return_unhandled(CLOSE_DELAY_S)
 
     async def _run_workers(self) -> None:
         """Run the function until the consumer drains. `stop` cancels this task."""
         if self._workers is None:
             await asyncio.Event().wait()  # the loop of the program is the worker
             return
-        _running_for.set(self._pattern or self)  # in the context of this task, which the workers inherit
+        # in the context of this task, which the workers inherit
+        _running_for.set(self._pattern or self)
         await self._workers.run()
 
     # --- Fetching: on the background thread -------------------------------------------------------------------
@@ -455,7 +466,8 @@ class Consumer:
         )
         self._is_idle = not (messages or self._inflight.count)
         self._is_reply_missing = False
-        self._fetch_options["force_deliver"] = False  # restarts the group, so only the first FETCH may have it
+        # restarts the group, so only the first FETCH may have it
+        self._fetch_options["force_deliver"] = False
         self._drop_unfenced()
         self._take([(await self._without_early(messages) if self._inflight.is_unbuffered else messages, b"")])
         if may_end and not messages and not await self._has_unread():
@@ -494,7 +506,8 @@ class Consumer:
                 self._reading.keeper.keep(lease)
             count += len(messages)
         if count:
-            self._has_messages.set(count)  # together, so that the workers also send their requests together
+            # together, so that the workers also send their requests together
+            self._has_messages.set(count)
 
     def _on_pushed(self, batches: list[Batch]) -> None:
         """The window has got messages."""
@@ -635,7 +648,8 @@ class Consumer:
         fence = self._end_attempt(message, self._inflight.on_returned)
         self._window.on_dropped()
         self._on_room()
-        if fence and fence != message.fence:  # the next attempt has arrived meanwhile, and no worker has got it
+        # the next attempt has arrived meanwhile, and no worker has got it
+        if fence and fence != message.fence:
             Call(self._reading.loop, self._release((fence, message.msg_id)))
 
     async def _release(self, message: Returned) -> None:
@@ -672,7 +686,7 @@ class Consumer:
     async def nack(
         self, message: Message, *, delay_s: float | None = None, reason: str = "", outcome: str = "retry",
         at: Moment | None = None, traceback: str | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Return one message to the group. The broker delivers it again after `delay_s` seconds, `at` a time, or after a
         pause that grows with each delivery. With the outcome `release`, the delivery does not count as an attempt."""
         fence = self._end_attempt(message, self._inflight.on_returned)
@@ -680,7 +694,7 @@ class Consumer:
         returning = partial(
             self._client.ack, self.mail_address, self.group_name, message.msg_id, outcome=outcome, delay_s=delay_s, at=at,
             reason=reason, traceback=traceback,
-        )  # fmt: skip
+        )
         if fence is not None:
             await run_on(self._reading.loop, returning(fence=fence or None))
         elif message.fence and self.is_running:  # an earlier call may have failed

@@ -38,7 +38,8 @@ from mq9.client.runtime import green
 SOON_S: Final = 0.25  # a person does not notice this delay, and a fetch takes about 1 % of it
 STALLED_S: Final = 1.0
 DECAY: Final = 0.8  # after a slow message, the window grows again by a quarter with each fast one
-PENDING_ACKS_MAX: Final = 2000  # at most this number and a window of messages wait for their acknowledgements
+# at most this number and a window of messages wait for their acknowledgements
+PENDING_ACKS_MAX: Final = 2000
 
 Returned = tuple[str, int]  # the fencing token and the id of a message that goes back to the group
 
@@ -60,9 +61,12 @@ class InflightMessages:
         self._reported: dict[int, Message] = {}  # acknowledged, but the broker has not confirmed it
         self._kept: set[int] = set()  # the program will acknowledge these messages itself
         self._finished: dict[int, int] = {}  # msg_id -> create_time_ms; see `on_ack_rejected`
-        self._acknowledged: set[int] = set()  # since the last FETCH was sent, whose reply may still contain them
-        self._slowest_s = SOON_S  # time for one message; until the first one is handled, assume slow work
-        self._waiting_since_s = 0.0  # when the workers last took a message, or when the buffer was last empty
+        # since the last FETCH was sent, whose reply may still contain them
+        self._acknowledged: set[int] = set()
+        # time for one message; until the first one is handled, assume slow work
+        self._slowest_s = SOON_S
+        # when the workers last took a message, or when the buffer was last empty
+        self._waiting_since_s = 0.0
 
     # --- Fetching ---------------------------------------------------------------------------------------------
 
@@ -113,7 +117,8 @@ class InflightMessages:
                 msg_id = message.msg_id
                 if message.headers and must_not_wait(message):
                     self.is_unbuffered, self._limit = True, self._workers
-                if msg_id in self._acknowledged and not lease.outcome:  # a window gets a message again only if its ACK was lost
+                # a window gets a message again only if its ACK was lost
+                if msg_id in self._acknowledged and not lease.outcome:
                     continue
                 old = self._leases.get(msg_id)
                 if msg_id in self._reported:  # its acknowledgement was lost

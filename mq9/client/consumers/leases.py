@@ -27,14 +27,16 @@ RENEW_TIMEOUT_S: Final = 3.0  # a renewal that takes longer is repeated with the
 # A report of the function moves the lease to the connection of the program. If this one breaks, the broker waits only
 # RECONNECT_S.
 RENEW_AFTER_S: Final = RECONNECT_S / 2
-FINISHED_MAX: Final = 64  # about this many finished leases wait for the next check; thousands would start the garbage collector
+# about this many finished leases wait for the next check; thousands would start the garbage
+# collector
+FINISHED_MAX: Final = 64
 
 
 class Lease:
     """The messages of one FETCH, or of one renewal: they share a fencing token, and an end."""
 
     __slots__ = ("arrived_s", "end_s", "fence", "generation", "group_name", "length_s", "mail_address", "on_lost", "outcome",
-                 "program", "unfinished")  # fmt: skip
+                 "program", "unfinished")
 
     def __init__(self, mail_address: str, group_name: str, length_s: float, on_lost: Callable[[int, Mq9Error], None]) -> None:
         """`on_lost` is called for each message that the program must not process any more, with the reason."""
@@ -43,12 +45,15 @@ class Lease:
         self.length_s = length_s
         self.on_lost = on_lost
         self.fence = ""
-        self.outcome = b""  # the subject that acknowledges the only message, if it has arrived in a window
+        # the subject that acknowledges the only message, if it has arrived in a window
+        self.outcome = b""
         self.arrived_s = 0.0  # when a consumer has got the messages
         self.end_s = 0.0
         self.generation = 0  # the connection that holds the lease
-        self.unfinished: dict[int, None] = {}  # the ids of the messages that the program still works on
-        self.program: asyncio.AbstractEventLoop | None = None  # where it works, if its end also ends the work
+        # the ids of the messages that the program still works on
+        self.unfinished: dict[int, None] = {}
+        # where it works, if its end also ends the work
+        self.program: asyncio.AbstractEventLoop | None = None
 
     def is_abandoned(self) -> bool:
         """Whether the program has ended its event loop without a word."""
@@ -99,14 +104,15 @@ class LeaseKeeper:
 
     async def _renew(self, lease: Lease) -> None:
         """Renew a lease for its first unfinished message, and report each message that it does not hold any more."""
-        while unfinished := list(lease.unfinished):  # a copy, because the program changes it in its own thread
+        # a copy, because the program changes it in its own thread
+        while unfinished := list(lease.unfinished):
             msg_id = unfinished[0]
             generation, now_s = self._client.generation, time.monotonic()
             try:
                 await self._client.ack(
                     lease.mail_address, lease.group_name, msg_id, timeout_s=RENEW_TIMEOUT_S, outcome="working", fence=lease.fence,
                     ack_wait_s=lease.length_s,
-                )  # fmt: skip
+                )
             except (DeliveryLost, NotFound, TaskEnded) as failure:
                 if lease.unfinished.pop(msg_id, msg_id) is None:
                     lease.on_lost(msg_id, failure)

@@ -27,8 +27,10 @@ class LoopSignals:
 
     def __init__(self, hold: Callable[[], None]) -> None:
         self._hold = hold
-        self._handlers: dict[signal.Signals, Any] = {}  # what the signals did before that this object handles
-        self._received: signal.Signals | None = None  # the signal that waits for the body of the loop
+        # what the signals did before that this object handles
+        self._handlers: dict[signal.Signals, Any] = {}
+        # the signal that waits for the body of the loop
+        self._received: signal.Signals | None = None
         self._is_waiting = False  # for a message
         self._timer: threading.Timer | None = None
 

@@ -50,7 +50,8 @@ class PatternConsumer(Consumer):
         super().__init__(client, read, pattern, options, new_function())
         self._new_function = new_function
         self._members: dict[str, Consumer] = {}  # the next one of the loop is first
-        self._tasks: set[asyncio.Task[None]] = set()  # one finds mailboxes, and one waits for each member
+        # one finds mailboxes, and one waits for each member
+        self._tasks: set[asyncio.Task[None]] = set()
         self._current: Consumer  # has the message of the loop
 
     def start(self) -> None:

@@ -32,7 +32,8 @@ from mq9.protocol.address import public_address
 log = logging.getLogger("mq9.client")
 
 WAIT_S: Final = 5.0  # one FETCH waits this long
-INBOXES_MAX: Final = 100  # mailboxes with an unacknowledged message; with more, the client acknowledges the oldest one
+# mailboxes with an unacknowledged message; with more, the client acknowledges the oldest one
+INBOXES_MAX: Final = 100
 
 # The thread or greenlet that waits for a call of the synchronous client.
 calling_thread: ContextVar[object] = ContextVar("calling_thread", default=None)
@@ -56,7 +57,8 @@ class Receiver(NamedTuple):
         worker = self.worker
         if asyncio.isfuture(worker):
             return not worker.done()
-        return worker.is_alive() if isinstance(worker, threading.Thread) else bool(worker)  # a greenlet is true until its end
+        # a greenlet is true until its end
+        return worker.is_alive() if isinstance(worker, threading.Thread) else bool(worker)
 
 
 class Inbox:
@@ -74,7 +76,8 @@ class Inbox:
         self._waiter: asyncio.Future[Message] | None = None  # of the running `receive`
         self._fetching: asyncio.Task[None] | None = None
         self._returning: asyncio.Task[None] | None = None  # a message that the program has not got
-        self._is_reply_missing = False  # of the last FETCH: it may have leased a message to this connection
+        # of the last FETCH: it may have leased a message to this connection
+        self._is_reply_missing = False
         self._sealed_only = False  # of the running `receive`
         self._process: int | None = process_number()  # None after `close`
         receive_loops.add(self)
@@ -144,7 +147,8 @@ class Inbox:
                 await asyncio.wait([self._fetching], timeout=None if left_s == math.inf else left_s)
                 if self._fetching.done():
                     self._fetching.result()
-            except (UnavailableError, CapacityError) as failure:  # the second one: too many workers wait already
+            except (UnavailableError, CapacityError) as failure:
+                # the second one: too many workers wait already
                 if isinstance(failure, Closed) or (time.monotonic() >= end_s and isinstance(failure, UnavailableError)):
                     raise
                 log.warning("cannot receive from %s: %s; retrying", self._mail_address, failure)
@@ -210,7 +214,8 @@ class Inbox:
 
     async def _return(self, message: Message, **options: Any) -> None:
         """Tell the broker what happened to the message. Afterwards, this inbox has none."""
-        if self._lease is not None and self._lease.fence == message.fence:  # otherwise it is that of a later attempt
+        # otherwise it is that of a later attempt
+        if self._lease is not None and self._lease.fence == message.fence:
             self._lease.unfinished.pop(message.msg_id, None)
         try:
             await self._client.ack(self._mail_address, self._group_name, [message.msg_id], fence=message.fence or None, **options)
@@ -225,7 +230,8 @@ class Inbox:
         try:
             await self._return(message, **options)
         except Mq9Error as failure:
-            level = logging.WARNING if options["outcome"] == "done" else logging.DEBUG  # the work would be repeated
+            # the work would be repeated
+            level = logging.WARNING if options["outcome"] == "done" else logging.DEBUG
             log.log(level, "message %d of %s may come again: %s", message.msg_id, public_address(self._mail_address), failure)
 
     def _forget(self, message: Message) -> None:
@@ -249,7 +255,8 @@ class Inboxes:
     def __init__(self, client: CommandClient, keeper: LeaseKeeper) -> None:
         self._client = client
         self._keeper = keeper
-        self._inboxes: dict[tuple[str, str], Inbox] = {}  # by mailbox and group, the latest use last
+        # by mailbox and group, the latest use last
+        self._inboxes: dict[tuple[str, str], Inbox] = {}
 
     async def receive(
         self, key: tuple[str, str], timeout_s: float | None, receiver: Receiver, *, sealed_only: bool = False

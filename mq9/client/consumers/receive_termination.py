@@ -78,7 +78,8 @@ class ReceiveLoops:
             time.sleep(CHECK_S)  # the loops run in different threads, and share no event
         if main_task is not None and not main_task.done():
             call_on(main_task.get_loop(), termination.exit_in, main_task)
-            time.sleep(max(0, end_s - time.monotonic()) + termination.INTERRUPT_AFTER_S)  # the program may block its event loop
+            # the program may block its event loop
+            time.sleep(max(0, end_s - time.monotonic()) + termination.INTERRUPT_AFTER_S)
         termination.interrupt_main_thread(signal.SIGTERM)
 
     def _have_finished(self) -> bool:

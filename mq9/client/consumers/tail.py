@@ -26,7 +26,8 @@ from mq9.protocol.address import public_address
 
 log = logging.getLogger("mq9.client")
 
-COMPLETE_BELOW_BYTES: Final = FETCH_BYTES_MAX // 2  # the size limit did not cut a reply that is smaller than this
+# the size limit did not cut a reply that is smaller than this
+COMPLETE_BELOW_BYTES: Final = FETCH_BYTES_MAX // 2
 WAIT_S: Final = 5.0  # one FETCH waits this long for new messages
 _CHECK_S: Final = 10.0  # between two requests for the reason of missing messages
 
@@ -86,7 +87,7 @@ class Tail:
                 log.warning(
                     "%s: the messages %d to %d are missing. The mailbox was full, and its groups had acknowledged some of them",
                     public_address(self._address), wanted_id, found_id - 1,
-                )  # fmt: skip
+                )
 
     async def _resolve_latest(self) -> None:
         """Replace `latest` by an id, so that the tail misses no message between the first two reads."""

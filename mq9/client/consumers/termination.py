@@ -65,7 +65,8 @@ class Termination:
         _program.remove(self)
         if self._interrupting is not None:
             call_on(self._consumer.background, self._interrupting.cancel)
-        if self._is_ending and kind in (None, GeneratorExit):  # GeneratorExit: the program has left its loop
+        # GeneratorExit: the program has left its loop
+        if self._is_ending and kind in (None, GeneratorExit):
             _program.end()
             await asyncio.sleep(CANCEL_S)
 
@@ -77,7 +78,8 @@ class Termination:
         self._consumer.background.call_soon_threadsafe(self._watch, number)
 
     def _drain(self) -> None:
-        if self._consumer.is_running:  # otherwise, a second signal has ended a function that blocked the event loop
+        # otherwise, a second signal has ended a function that blocked the event loop
+        if self._consumer.is_running:
             self._draining = asyncio.create_task(self._consumer.finish(GRACE_S))
 
     def _watch(self, number: signal.Signals) -> None:
@@ -110,7 +112,8 @@ class _Program:
         self._waiting: dict[Termination, None] = {}
         self._handlers: dict[signal.Signals, Any] = {}  # what the signals did before, by number
         self._received: signal.Signals | None = None  # the first signal
-        self._end: Callable[[], object] | None = None  # what the first signal does when all consumers have ended
+        # what the first signal does when all consumers have ended
+        self._end: Callable[[], object] | None = None
 
     def add(self, termination: Termination) -> None:
         """Handle the signals for one more consumer, if the client may do this."""
@@ -165,7 +168,8 @@ class _Program:
 
 
 DEFAULT_HANDLERS: Final = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: signal.SIG_DFL}
-YIELDING_HANDLERS: Final[list[object]] = []  # of the client itself: a worker or a loop replaces them while it runs
+# of the client itself: a worker or a loop replaces them while it runs
+YIELDING_HANDLERS: Final[list[object]] = []
 _program: Final = _Program()
 
 

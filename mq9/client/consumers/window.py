@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from mq9.client.requests.channel import Batch
     from mq9.client.requests.commands import CommandClient
 
-BEYOND_WORKERS: Final = 16  # messages that the window holds while all workers are busy, so that they never wait for the network
+# messages that the window holds while all workers are busy, so that they never wait for the network
+BEYOND_WORKERS: Final = 16
 CLOSE_TIMEOUT_S: Final = 2.0
 
 Take = Callable[[list["Batch"]], None]
@@ -41,7 +42,7 @@ class Window:
 
     def __init__(
         self, client: CommandClient, mail_address: str, group_name: str, lease_s: float, workers: int, take: Take
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`take` gets the messages."""
         self.is_open = False
         self.worker: str | None = None
@@ -56,7 +57,8 @@ class Window:
         self._size_max = min(workers + BEYOND_WORKERS, FETCH_MESSAGES_MAX)
         self._size = 0
         self._token = b""  # identifies the window for the broker
-        self._closing: list[asyncio.Future[None]] = []  # for each end that the broker has not confirmed
+        # for each end that the broker has not confirmed
+        self._closing: list[asyncio.Future[None]] = []
         self._changed = Signal()
         self._timer: asyncio.TimerHandle | None = None  # while messages are in flight
         self._refused_by = 0  # the connection whose broker has no windows

@@ -20,7 +20,8 @@ from mq9.client.runtime.background import running_loop
 from mq9.client.runtime.blocking import FinishedBytes, also_blocking, finished, run_in_background
 from mq9.errors import Mq9Error, error
 
-LOADED_BYTES_MAX: Final = 256 * 1024 * 1024  # what the client holds in memory without an explicit request
+# what the client holds in memory without an explicit request
+LOADED_BYTES_MAX: Final = 256 * 1024 * 1024
 
 
 class ObjectSource(Protocol):

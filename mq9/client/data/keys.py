@@ -35,8 +35,10 @@ SUITE: Final = hpke.Suite(hpke.KEM.P256, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_128
 _CURVE: Final = ec.SECP256R1()
 _match_line: Final = re.compile(r"(.*[^ \t])[ \t]++(mq9(?:pub|key)_)([A-Za-z0-9_-]++)").fullmatch
 _KEY_CHARS: Final = {PUBLIC: 171, PRIVATE: 256}
-_KEY: Final = re.compile(r"mq9(?:pub|key)_|[A-Za-z0-9_-]{171}")  # people also paste a key without its prefix
-_PART_OF_KEY: Final = re.compile(r"mq9(?:pub|key)_|[A-Za-z0-9_-]{43}")  # the length of one secret number
+# people also paste a key without its prefix
+_KEY: Final = re.compile(r"mq9(?:pub|key)_|[A-Za-z0-9_-]{171}")
+# the length of one secret number
+_PART_OF_KEY: Final = re.compile(r"mq9(?:pub|key)_|[A-Za-z0-9_-]{43}")
 _is_name: Final = re.compile(rf"(?!.*(?:{_KEY.pattern}))[^#\s](?:[^\x00-\x1f]*\S)?").fullmatch
 
 

@@ -112,7 +112,8 @@ class Message:
     _head: Head | None = field(default=None, repr=False, compare=False)
     _objects: ObjectSource | None = field(default=None, repr=False, compare=False)
     _address: str = field(default="", repr=False, compare=False)
-    _is_sync: bool = field(default=False, repr=False, compare=False)  # a synchronous client has returned it
+    # a synchronous client has returned it
+    _is_sync: bool = field(default=False, repr=False, compare=False)
 
     @property
     def mail_address(self) -> str:
@@ -328,7 +329,8 @@ class Capability(str):
         given = {"owner": owner, "verified": verified, "tags": listed, "wait_for_offline": wait_for_offline}
         capability.filters = {name: value for name, value in given.items() if value}
         if min_confidence is not None:
-            if not (hasattr(min_confidence, "__float__") and 0 <= min_confidence <= 1):  # NaN would be `null` in JSON
+            # NaN would be `null` in JSON
+            if not (hasattr(min_confidence, "__float__") and 0 <= min_confidence <= 1):
                 raise error("INVALID_REQUEST", reason=f"min_confidence must be a number from 0 to 1; it is {min_confidence!r}")
             capability.filters["min_confidence"] = float(min_confidence)
         return capability

@@ -18,7 +18,8 @@ import msgspec
 from mq9.errors import Mq9Error, error, from_reply
 
 OBJECT: Final = "mq9-object"  # the header
-FOR_TASK: Final = "mq9-for-task"  # marks a part that an accepted task needs, so it may use the overdraft of a limit
+# marks a part that an accepted task needs, so it may use the overdraft of a limit
+FOR_TASK: Final = "mq9-for-task"
 FILES: Final = "mq9-files"  # the header of a value with files: see files.py
 BYTES: Final = "bytes"  # the type of a result that is a file
 KEY_BYTES: Final = 32

@@ -33,7 +33,8 @@ VERSION: Final = "1"
 _EXCLUDED: Final = ("mq9-context", "mq9-alternatives", "mq9-capability")
 # The broker has copied a message with one of these headers from the mailbox that it names. The first one counts.
 _ORIGINS: Final = ("mq9-to", "mq9-dead-letter-from")
-_NOT_SIGNED: Final = (SEALED, TYPE, OBJECT, FILES, "mq9-context")  # an opened message does not have these headers of the broker
+# an opened message does not have these headers of the broker
+_NOT_SIGNED: Final = (SEALED, TYPE, OBJECT, FILES, "mq9-context")
 
 
 class Head(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -108,7 +109,8 @@ class Sealer:
     def __init__(
         self, key: str | os.PathLike[str] | None, agents: str | os.PathLike[str] | None, tenant: str | None = None
     ) -> None:
-        self._prefix = f"{tenant}." if tenant else ""  # the headers of copies have it, and signed addresses do not
+        # the headers of copies have it, and signed addresses do not
+        self._prefix = f"{tenant}." if tenant else ""
         sources = os.fspath(key or os.environ.get("MQ9_KEY", "")), os.fspath(agents or os.environ.get("MQ9_AGENTS", ""))
         self._keys: Keyring | None = None
         if any(sources):
@@ -179,7 +181,8 @@ class Sealer:
             if header(headers, excluded) is not None:
                 what = Capability.__name__ if excluded == "mq9-capability" else excluded.removeprefix("mq9-")
                 raise error("INVALID_REQUEST", reason=f"`seal_for` and `{what}` exclude each other")
-        stored = {each: text for each in (OBJECT, FILES) if (text := header(headers, each))}  # the broker keeps these objects
+        # the broker keeps these objects
+        stored = {each: text for each in (OBJECT, FILES) if (text := header(headers, each))}
         head = msgspec.structs.replace(head, type=header(headers, TYPE) or "", object=OBJECT in stored, files=FILES in stored)
         label, envelope = self._seal(name, head, payload)
         return envelope, {**_other_headers(headers), **stored, SEALED: label}

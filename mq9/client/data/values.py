@@ -35,14 +35,17 @@ TYPE: Final = "mq9-type"  # the header
 JSON: Final = "json"
 TEXT: Final = "text"
 
-_SCALARS: Final = frozenset({str, int, bool, type(None)})  # msgspec encodes them exactly; a float may be NaN
+# msgspec encodes them exactly; a float may be NaN
+_SCALARS: Final = frozenset({str, int, bool, type(None)})
 _COMMON: Final = _SCALARS | {bytes, dict, list}
 _KEYS: Final = frozenset({str})
 _BYTES: Final = (bytes, bytearray, memoryview)
-_NAMED: Final = (date, time, timedelta, UUID, Decimal)  # msgspec has a text for them; a datetime is a date
+# msgspec has a text for them; a datetime is a date
+_NAMED: Final = (date, time, timedelta, UUID, Decimal)
 _SPACE: Final = " \t\r\n"
 _encode: Final = msgspec.json.Encoder().encode
-_files: ContextVar[dict[str, Any]] = ContextVar("files")  # not a parameter, because pydantic calls `file_mark` too
+# not a parameter, because pydantic calls `file_mark` too
+_files: ContextVar[dict[str, Any]] = ContextVar("files")
 
 
 class FileInValue(RequestError):
@@ -146,7 +149,8 @@ def _is_plain(value: Any) -> bool:
         return kind in _SCALARS or (kind is float and isfinite(value))
     kinds = set(map(type, items))
     if kinds == {float}:
-        return isfinite(sum(items)) or all(map(isfinite, items))  # the first one is faster, but can overflow
+        # the first one is faster, but can overflow
+        return isfinite(sum(items)) or all(map(isfinite, items))
     return kinds <= _SCALARS or all(map(_is_plain, items))
 
 

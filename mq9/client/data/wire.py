@@ -225,7 +225,8 @@ def mailbox_fields(options: Mapping[str, object]) -> dict[str, object]:
         value = fields.pop(name)
         if value is not None:
             fields[name.removesuffix("_s")] = seconds_list(name, value) if name == "retry_delay_s" else seconds(name, value)
-    if isinstance(rate := fields.get("rate_limit"), float) and not math.isfinite(rate):  # JSON would contain `null`
+    # JSON would contain `null`
+    if isinstance(rate := fields.get("rate_limit"), float) and not math.isfinite(rate):
         raise error("INVALID_REQUEST", reason=f"rate_limit must be a number, or 0 for no limit; it is {rate}")
     return fields
 
@@ -353,7 +354,8 @@ def ack_selections(msg_id: int | Iterable[int], *, has_sends: bool) -> Iterator[
         yield {"msg_id": int(msg_id)}
         return
     msg_ids = [int(each) for each in msg_id]
-    if has_sends and not 0 < len(msg_ids) <= FETCH_MESSAGES_MAX:  # they belong to exactly one request
+    # they belong to exactly one request
+    if has_sends and not 0 < len(msg_ids) <= FETCH_MESSAGES_MAX:
         raise error("INVALID_REQUEST", reason=f"an ACK with sends needs 1 to {FETCH_MESSAGES_MAX} ids")
     for first in range(0, len(msg_ids), FETCH_MESSAGES_MAX):
         batch = msg_ids[first : first + FETCH_MESSAGES_MAX]
@@ -417,7 +419,7 @@ def reply_fields(data: bytes) -> Reply:
 _CODES_BY_STATUS: Final = {
     400: "INVALID_REQUEST", 403: "FORBIDDEN", 404: "MAILBOX_NOT_FOUND", 409: "MAILBOX_EXISTS", 413: "PAYLOAD_TOO_LARGE",
     429: "LIMIT_EXCEEDED", 503: "UNAVAILABLE", 507: "STORAGE_FULL",
-}  # fmt: skip
+}
 
 
 def _reply_error(code: object, text: str) -> Mq9Error:
@@ -474,7 +476,7 @@ def json_messages(data: bytes) -> list[Message]:
             item.task, _integer(item.headers.get("mq9-attempt")),
         )
         for item in reply.messages
-    ]  # fmt: skip
+    ]
 
 
 def message_payload(item: dict[str, Any]) -> bytes:
@@ -511,7 +513,7 @@ def message_from(item: dict[str, Any]) -> Message:
             item.get("key") or None, list(item.get("tags") or []), int(item.get("deliveries") or 0),
             int(item.get("expires_at") or 0), item.get("fence") or "", item.get("task") or "",
             _integer((item.get("headers") or {}).get("mq9-attempt")),
-        )  # fmt: skip
+        )
     except (AttributeError, KeyError, TypeError, ValueError, binascii.Error) as failure:
         raise error("INVALID_REQUEST", reason=f"the reply contains a message of an unknown form: {failure!r}") from failure
 
@@ -533,7 +535,8 @@ class _Context(msgspec.Struct):
 def take_context(message: Message) -> None:
     """Move the header `mq9-context` to the fields of the message. A SEND must not contain it in this form."""
     text = header(message.headers, CONTEXT)
-    if text is None or message.seal_error:  # a message that the client cannot open stays as it is stored
+    # a message that the client cannot open stays as it is stored
+    if text is None or message.seal_error:
         return
     message.headers = {name: value for name, value in message.headers.items() if name.lower() != CONTEXT}
     try:
@@ -558,7 +561,7 @@ def streamed_message(headers: Mapping[str, str], payload: bytes) -> Message:
         _sender_headers(headers), headers.get("mq9-key") or None, [tag for each in tags.split(",") if (tag := each.strip())],
         _integer(headers.get("mq9-deliveries")), _integer(headers.get("mq9-expires-at")), headers.get("mq9-fence", ""),
         headers.get("mq9-task", ""), _integer(headers.get("mq9-attempt")),
-    )  # fmt: skip
+    )
 
 
 def usual_message(block: bytes, payload: bytes) -> Message | None:
@@ -571,7 +574,7 @@ def usual_message(block: bytes, payload: bytes) -> Message | None:
     return Message(
         int(msg_id), payload, _NORMAL, created_ms // 1000, created_ms, {}, None, [], int(deliveries), 0, fence, task,
         int(attempt or 0),
-    )  # fmt: skip
+    )
 
 
 def _integer(text: str | None) -> int:

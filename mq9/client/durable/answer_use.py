@@ -15,11 +15,13 @@ class AnswerUse(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a function does with an answer; by default, nothing is known. call_sites.py finds it."""
 
     is_condition: bool = False  # it only tests whether the answer is true
-    words: tuple[str, ...] = ()  # it only compares the answer with these, and one of them is a yes or a no
+    # it only compares the answer with these, and one of them is a yes or a no
+    words: tuple[str, ...] = ()
     is_object: bool = False  # it only reads fields
     flags: tuple[str, ...] = ()  # the fields that it only tests
     is_inspected: bool = False  # it looks at more than the truth of the answer
-    is_shown: bool = False  # it tests the answer and shows it, so this can be an approval or an optional text
+    # it tests the answer and shows it, so this can be an approval or an optional text
+    is_shown: bool = False
 
     def fit(self, answer: Any) -> Any:
         """The answer in the form that the function understands. Raises ValueError if there is none."""

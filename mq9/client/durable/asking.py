@@ -54,7 +54,8 @@ async def ask(run: Run, snapshot: Snapshot, question: Any, name: str | None, opt
         if value.get("default"):
             return rules.use.false_if_no(options.get("default", deepcopy(value["result"])))
         with suppress(ValueError):  # then the caller gets the question again
-            return rules.accepted(deepcopy(result_in(value)))  # the next question stores this answer again
+            # the next question stores this answer again
+            return rules.accepted(deepcopy(result_in(value)))
 
 
 async def _answer(run: Run, snapshot: Snapshot, call: Call, *, question: Any, rules: AnswerRules) -> dict[str, Any]:

@@ -182,13 +182,15 @@ class CallSite:
         if self._is_condition(node, frozenset()):
             return False
         if isinstance(parent, ast.Call):
-            return not isinstance(self._parents[parent], ast.Expr)  # a result that is dropped decides nothing
+            # a result that is dropped decides nothing
+            return not isinstance(self._parents[parent], ast.Expr)
         return isinstance(parent, ast.Attribute | ast.Subscript | ast.Compare | ast.Match)
 
     def _is_taken_apart(self, node: ast.AST) -> bool:
         match parent := self._parents[node]:
             case ast.Attribute(value) | ast.Subscript(value):
-                return value is node or parent is self._node  # the value of `routes[answer]` is no part of the answer
+                # the value of `routes[answer]` is no part of the answer
+                return value is node or parent is self._node
             case ast.Call(function):
                 return (function is node and isinstance(node, ast.Attribute)) or _called_name(parent) in _PARSERS
         return False

@@ -18,11 +18,13 @@ from mq9.protocol.reason import describe
 
 log = logging.getLogger("mq9.client")
 
-KEPT_ROWS_MAX: Final = 100  # a longer journal with snapshots belongs to a loop, also if its names differ
+# a longer journal with snapshots belongs to a loop, also if its names differ
+KEPT_ROWS_MAX: Final = 100
 FUTILE_RUNS_MAX: Final = 5  # each has stored only steps that no replay uses
 PAUSE_S: Final = 30  # an older broker cannot pause a task, so the task returns after this time
 _BUGS: Final = (TypeError, LookupError, AttributeError, NameError, ImportError, AssertionError, ArithmeticError)
-_EXACT_BUGS: Final = (ValueError, NotImplementedError, SyntaxError, RecursionError)  # a subclass can come from a bad response
+# a subclass can come from a bad response
+_EXACT_BUGS: Final = (ValueError, NotImplementedError, SyntaxError, RecursionError)
 
 
 # --- Snapshots --------------------------------------------------------------------------------------------------
@@ -54,7 +56,8 @@ def recorded_floor(run: Run) -> int:
     """For a replay that passes a `save`: the floor that the first run had here. A retry can have discarded that snapshot."""
     replay, missing = run.replay, run.replay.missing()
     for row in run.store.rows if replay.position > replay.journal.last_saved else ():
-        if not row.order and row.number == replay.position and row.kind not in (CALLS, WARNING, SEND, CHECKPOINT):  # format 1
+        # format 1
+        if not row.order and row.number == replay.position and row.kind not in (CALLS, WARNING, SEND, CHECKPOINT):
             return row.number
         match row.order:
             case [Marked(last), *rest] if last >= replay.position and all(isinstance(each, Patched) for each in rest):

@@ -61,7 +61,8 @@ class AnswerRules:
     def accepted(self, answer: Any) -> Any:
         """The answer as the function expects it. Raises ValueError if it does not fit."""
         for choice, plain in self._choices:
-            if plain == answer and isinstance(plain, bool) == isinstance(answer, bool):  # in Python, True == 1
+            # in Python, True == 1
+            if plain == answer and isinstance(plain, bool) == isinstance(answer, bool):
                 return self.use.false_if_no(choice)
         if self._choices:
             raise ValueError("the answer is none of the choices")

@@ -68,9 +68,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("mq9.client")
 
-FINISH_S: Final = 60.0  # after an exception in one branch, the steps of the others have this time to end and to be stored
+# after an exception in one branch, the steps of the others have this time to end and to be stored
+FINISH_S: Final = 60.0
 STEP_THREADS_MAX: Final = 64  # steps without `async` that one run has at the same time
-PARK_ROWS_MIN: Final = 50  # a shorter replay is cheap. From here on, the broker prefers the previous worker
+# a shorter replay is cheap. From here on, the broker prefers the previous worker
+PARK_ROWS_MIN: Final = 50
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
@@ -85,12 +87,13 @@ class RunningTask:
 
     yields_place = False  # a parent calls `make_room` when its subtasks are blocked
     park: Callable[[RunningTask], asyncio.Future[bool] | None] | None = None  # see `Waits.park`
-    release: RetryLater | None = None  # the run is suspended, but the worker must still return its message
+    # the run is suspended, but the worker must still return its message
+    release: RetryLater | None = None
 
     def __init__(
         self, client: CommandClient, message: Message, lease: Callable[[], Lease | None], reading: Reading | None = None,
         make_room: Callable[[RunningTask], None] | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`lease` returns the lease of the message, or None if it has ended. `reading` sends the live output.
         `make_room` provides another worker, for example for a subtask in the same mailbox."""
         self.id = message.task
@@ -101,7 +104,8 @@ class RunningTask:
         self.limit_end_s = math.inf  # when the time limit of the attempt ends, by `time.monotonic`
         self.link = TaskLink(client, message, lease)
         self._cleanup_of = header(message.headers, CLEANUP_OF) if message.headers and message.task else None
-        self.is_loaded = not self.link.is_sealed and (message.attempt == 1 or not message.task)  # nothing is saved
+        # nothing is saved
+        self.is_loaded = not self.link.is_sealed and (message.attempt == 1 or not message.task)
         self._reading = reading
         self._make_room = make_room
         self._has_updated_state = False  # with `update`
@@ -473,7 +477,8 @@ class RunningTask:
     async def _clean_up(self, function: Callable[[RunningTask], Coroutine[Any, Any, Any]], name: str) -> None:
         store = StepStore(self.link, name)
         await store.load()
-        self.id = f"{self.link.address}/{name}"  # the function must make the same calls as for the first task
+        # the function must make the same calls as for the first task
+        self.id = f"{self.link.address}/{name}"
         collected, failure = await self.replay_only(function, store, await starting_point(store))
         if isinstance(failure, Mq9Error) and self.stopped_by is not None:
             raise failure
@@ -573,7 +578,8 @@ class RunningTask:
                 await self.acknowledge(outcome="done", sends=sends)
         except (Closed, DeliveryLost, TaskEnded):
             raise
-        except Exception as failure:  # the program's own classes can raise anything while they become JSON
+        except Exception as failure:
+            # the program's own classes can raise anything while they become JSON
             text = failure.text if isinstance(failure, Mq9Error) else describe(failure)
             hint = "; the setting max_payload of the broker is the limit" if "payload too large" in text and sends else ""
             raise TaskFailed(f"the function has ended, but its result cannot be stored: {text}{hint}") from failure

@@ -43,7 +43,8 @@ async def sleep(run: Run, name: str, duration: Duration | None, at: Moment | Non
 
 async def _wait_for_end(run: Run, opened: OpenCall) -> None:
     row = opened.rows[0]
-    if run.is_collecting and row.order:  # the task has not seen its end. A row of format 1 does not say this
+    # the task has not seen its end. A row of format 1 does not say this
+    if run.is_collecting and row.order:
         await run.waits.halt()
     due_ms = row.due_ms
     await run.sleep_until(row.name, due_ms)

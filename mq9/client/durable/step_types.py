@@ -126,7 +126,8 @@ def _classes_in_unions(kinds: list[Any]) -> set[type]:
     """Also the items of a member."""
     members = (member for each in kinds for member in _alternatives(each))
     classes = {one for each in members for one in (get_origin(each) or each, *get_args(each)) if isinstance(one, type)}
-    return classes - {bool, int, float, object}  # JSON keeps numbers apart, and a whole one is a valid float
+    # JSON keeps numbers apart, and a whole one is a valid float
+    return classes - {bool, int, float, object}
 
 
 def _kinds_in(kind: Any) -> list[Any]:

@@ -49,10 +49,13 @@ from mq9.protocol.reason import describe, short_reason
 log = logging.getLogger("mq9.client")
 
 RETRY_DELAYS_S: Final = (1, 2, 5, 10, 30, 60)  # those of the attempts of an agent
-_KEYWORDS: Final[tuple[str, ...]] = ("attempts", "retry_delay_s", "timeout_s", "type")  # options beside a plain name
+# options beside a plain name
+_KEYWORDS: Final[tuple[str, ...]] = ("attempts", "retry_delay_s", "timeout_s", "type")
 _IMMUTABLE: Final = frozenset((str, bytes, int, float, bool, type(None)))
-_NESTED_KEYS: Final = "nested_keys"  # in the value of a failure; unless true, the try has given its own key to nested steps
-_POSITIONS: Final = "nested_positions"  # in the same value: those of the nested calls in all tries so far
+# in the value of a failure; unless true, the try has given its own key to nested steps
+_NESTED_KEYS: Final = "nested_keys"
+# in the same value: those of the nested calls in all tries so far
+_POSITIONS: Final = "nested_positions"
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]  # calls a function without `async`
 
@@ -108,7 +111,8 @@ def plan_step(call: str, name: str | StepOptions, function: object, args: tuple[
         raise error("INVALID_REQUEST", reason=reason)
     taken = {} if isinstance(name, StepOptions) else {each: keywords.pop(each) for each in _KEYWORDS if each in keywords}
     options = name if isinstance(name, StepOptions) else StepOptions(name, **taken)
-    bound = partial(function, *args, **keywords)  # this also joins the arguments of a partial function
+    # this also joins the arguments of a partial function
+    bound = partial(function, *args, **keywords)
     if taken:
         _check_keywords(bound, taken)
     target = bound.func if inspect.isroutine(bound.func) else type(bound.func).__call__

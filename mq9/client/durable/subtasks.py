@@ -48,9 +48,11 @@ from mq9.limits import KEY_BYTES_MAX
 from mq9.protocol.address import public_address
 from mq9.protocol.reason import short_reason
 
-FIRST_CHECK_S: Final = 0.05  # most parents have ended before they would ask whether their children are blocked
+# most parents have ended before they would ask whether their children are blocked
+FIRST_CHECK_S: Final = 0.05
 CHECK_S_MAX: Final = 1.0
-_OBJECT_ID: Final = re.compile(rb'(?<=\{"\$object":\{"id":")[0-9a-f]{32}')  # each upload of the same file has another one
+# each upload of the same file has another one
+_OBJECT_ID: Final = re.compile(rb'(?<=\{"\$object":\{"id":")[0-9a-f]{32}')
 
 
 class _Child(NamedTuple):
@@ -129,7 +131,8 @@ class Subtasks:
     async def _submit_named(self, mail_address: str, payload: Payload, name: str, options: SendOptions) -> _Child:
         run = self._run
         run.become_durable()
-        shown = None if options.get("seal_for") else payload  # a hash would let the broker guess a sealed payload
+        # a hash would let the broker guess a sealed payload
+        shown = None if options.get("seal_for") else payload
         call = run.describe(SUBTASK, name, input_json([recipient_name(mail_address) + selection_of(mail_address), shown]))
         call.placed, call.shape = True, digest(run.secret, shape_of(shown).encode())[:8]
         run.add_hint(call, is_bare=shown is None)
@@ -219,7 +222,8 @@ class Subtasks:
                 reply = await run.link.command("TASK.SUBMIT", {"key": key, "sends": [item]})
             except NotFound as failure:
                 if failure.code != NO_AGENT:
-                    await find_agent(client, mail_address, failure, used)  # the next attempt needs the present address
+                    # the next attempt needs the present address
+                    await find_agent(client, mail_address, failure, used)
                 raise
         if is_own or reply["mail_address"] == run.link.address:
             self._make_room()
@@ -318,9 +322,11 @@ class _SubtaskReader(TaskReader):
         except TaskFailed as failure:
             outcome = {"reason": short_reason(failure.reason), "state": failure.state}
         else:
-            outcome = {} if has_files or status.result_object else {"result": status.result}  # those stay with the child
+            # those stay with the child
+            outcome = {} if has_files or status.result_object else {"result": status.result}
         state = outcome.get("state", "")
-        if self.seal is not None and not self._run.link.is_sealed:  # the rows of a plain parent are plain
+        # the rows of a plain parent are plain
+        if self.seal is not None and not self._run.link.is_sealed:
             outcome = {}
         opened.end(opened.row(RESULT, {"id": self.id, "node": self._child.node, **outcome}, error=state), is_final=bool(state))
 
@@ -331,7 +337,8 @@ class _SubtaskReader(TaskReader):
                 return await completed()
         may_have_ended = child.is_known
         while True:
-            if may_have_ended:  # on a slow connection, each run would otherwise end before it has the reply
+            # on a slow connection, each run would otherwise end before it has the reply
+            if may_have_ended:
                 with run.dispatcher.looking():
                     reply = await self.get(limit=0)
                 if reply["state"] in ENDED:

@@ -199,7 +199,8 @@ class SyncRunningTask:
     def submit(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> SyncTask:
         """Open a subtask; see `RunningTask.submit`."""
         child: Any = self._wait(self._task.submit(mail_address, payload, name=name, **options))
-        return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child  # see `_is_on_loop`
+        # see `_is_on_loop`
+        return _SyncSubtask(self._wait, child) if isinstance(child, Subtask) else child
 
     def call(self, mail_address: str, payload: Payload, *, name: str | None = None, **options: Unpack[SendOptions]) -> Any:
         """Open a subtask, and return its result; see `RunningTask.call`."""

@@ -92,7 +92,8 @@ class Signals:
     async def _take(self, opened: OpenCall, convert: Callable[[Any], Any], timeout_ms: int | None) -> tuple[_Signal | None, int]:
         """The signal for a call, or None after its deadline; and the time of either."""
         run, name = self._run, opened.call.name
-        due_ms = opened.rows[-1].due_ms if opened.rows else None  # None: no run has begun this wait; 0: it has no deadline
+        # None: no run has begun this wait; 0: it has no deadline
+        due_ms = opened.rows[-1].due_ms if opened.rows else None
         await self._read_all()
         while (signal := self._find(name, convert, due_ms)) is None:
             if due_ms is None and timeout_ms != 0:

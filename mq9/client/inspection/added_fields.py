@@ -18,7 +18,8 @@ def earlier_forms(value: Any, json: bytes) -> Iterator[bytes]:
     names: dict[type, list[str]] = {}
     for owner, record in _records(value, msgspec.json.decode(json)):
         declared = list(fields_of(owner))
-        names.setdefault(type(owner), declared if set(declared) == set(record) else list(record))  # aliases are in order
+        # aliases are in order
+        names.setdefault(type(owner), declared if set(declared) == set(record) else list(record))
     for kind, added in islice(_additions(names), _FORMS_MAX):
         form = msgspec.json.decode(json)
         for record in [each for owner, each in _records(value, form) if type(owner) is kind]:

@@ -17,7 +17,8 @@ class Joins:
     """
 
     def __init__(self) -> None:
-        self._errors: WeakKeyDictionary[asyncio.Task[Any], set[Call]] = WeakKeyDictionary()  # by the task that waits
+        # by the task that waits
+        self._errors: WeakKeyDictionary[asyncio.Task[Any], set[Call]] = WeakKeyDictionary()
         self._older: WeakSet[asyncio.Task[Any]] = WeakSet()  # than the latest error
         self._job_errors: set[Call] = set()
         self._older_jobs: set[Any] = set()
@@ -28,12 +29,14 @@ class Joins:
         """The current task has got the error of this call. The function of the run has this task, or this thread."""
         if (queue := current_job()[1]) is not None and awaits_jobs(thread):
             self._job_errors.add(call)
-            self._queued[queue] = queue.qsize()  # first, so that a job that starts meanwhile is not missed
+            # first, so that a job that starts meanwhile is not missed
+            self._queued[queue] = queue.qsize()
             self._older_jobs = running_jobs()
         if (task := asyncio.current_task()) is None:
             return
         awaiters = list(awaiters_of(task))
-        if not awaiters and function is not None and is_raced(task):  # `as_completed` does not show who reads it
+        # `as_completed` does not show who reads it
+        if not awaiters and function is not None and is_raced(task):
             awaiters = [function]
         for each in awaiters:
             self._errors.setdefault(each, set()).add(call)

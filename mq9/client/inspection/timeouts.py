@@ -42,7 +42,8 @@ class Timeouts:
         self._store = store
         self._write = write
         self._deadlines: dict[int, int] = {}  # by the id of a call, in the time of the broker
-        self._expired: dict[int, list[int]] = {}  # the positions at which this run must still fire them
+        # the positions at which this run must still fire them
+        self._expired: dict[int, list[int]] = {}
         self._watched: dict[Timer, asyncio.TimerHandle] = {}
         for row in store.rows:
             if row.kind == CALLS and isinstance(row.value, dict):

@@ -28,7 +28,8 @@ class Replay:
         self.warnings: list[Mismatch] = []  # the client takes them
         self.position = 0  # the highest one that the function has received
         self.open: dict[Call, None] = {}  # neither delivered nor dropped
-        self.may_have_raced = False  # code outside steps can have given a race another winner; the client sets it
+        # code outside steps can have given a race another winner; the client sets it
+        self.may_have_raced = False
         self._is_strict = is_strict
         self._version = version
         self._events = journal.unwritten + ([Marked(journal.last, version)] if version != journal.version else [])
@@ -42,7 +43,8 @@ class Replay:
         self._patches: dict[str, bool] = {}
         self._calls: list[Call] = []  # all, in their order
         self._delivered: set[Call] = set()
-        self._errors: dict[Call, int] = {}  # errors and cancellations, each with the number of calls before it
+        # errors and cancellations, each with the number of calls before it
+        self._errors: dict[Call, int] = {}
         records = journal.records.values()
         self._expected = deque(sorted((each for each in records if each.is_required), key=lambda each: each.began.after))
         self._undropped: dict[Call, Dropped] = {}  # the first run has canceled them
@@ -263,7 +265,7 @@ class Replay:
         began = Began(
             id=self._last, kind=call.kind, name=call.name, key=call.key, place=call.place, after=self.position, cause=call.cause,
             shape=call.shape, hint=call.hint, late_ms=call.late_ms, main=call.main, optional=call.optional, work=call.work,
-        )  # fmt: skip
+        )
         call.record = Record(began, is_claimed=True)
         self._events.append(began)
         del self._held[call]

@@ -35,7 +35,8 @@ class Call:
     input: str  # a digest, which includes the branch scope
     cause: int = 0  # names the last outcome that its branch has received
     shape: str = ""  # a digest of the field names in the input
-    hint: str = ""  # a digest of what else tells it from equal calls, such as the duration of a sleep
+    # a digest of what else tells it from equal calls, such as the duration of a sleep
+    hint: str = ""
     work: str = ""  # a digest of the name of a step's function
     specific: bool = False  # its function and its input say what it does, also without its name
     late_ms: int = 0  # not 0: something other than an outcome has woken its branch, after this time
@@ -44,7 +45,8 @@ class Call:
     exact: bool = False  # with another input, it is another call
     keyed: bool = False  # `input` is an explicit key, and the cause does not count
     optional: bool = False  # a replay may skip it
-    follows: Call | None = None  # whose outcome its branch has received last, or whose error it handles
+    # whose outcome its branch has received last, or whose error it handles
+    follows: Call | None = None
     joins: bool = False  # its branch has waited for other branches, and may have seen their errors
     joined: frozenset[Call] = frozenset()  # the same, where the client knows whose errors these are
     shuffled: bool = False  # the order of a set can have given it the input of another item

@@ -37,7 +37,7 @@ _OF_REQUEST: Final = ("method", "id", "name")
 _OF_RESPONSE: Final = (
     *_OF_REQUEST, "status_code", "status", "code", "reason", "reason_phrase", "ok", "is_success", "is_error", "is_client_error",
     "is_server_error", "text",
-)  # fmt: skip
+)
 
 
 class NotStored(LookupError):
@@ -119,7 +119,8 @@ class _Encoder:
     def __init__(self) -> None:
         self._room = _CHARS_MAX
         self._path: list[int] = []  # the ids of the values around the present one
-        self._hides_secrets = False  # inside an object that is not plain data, and may be a client of a service
+        # inside an object that is not plain data, and may be a client of a service
+        self._hides_secrets = False
 
     def error(self, failure: BaseException) -> dict[str, Any]:
         kind, *bases = (_name_of(each) for each in type(failure).__mro__ if issubclass(each, Exception) or each is type(failure))
@@ -218,7 +219,8 @@ def _fields_of(failure: BaseException) -> Iterator[tuple[str, Any]]:
         yield "__cause__", failure.__cause__
     skipped = "exceptions" if isinstance(failure, BaseExceptionGroup) else "obj" if isinstance(failure, AttributeError) else ""
     for name, value in _attributes_of(failure):
-        is_unset = value is None and name not in vars(failure)  # for an OSError, this differs from None
+        # for an OSError, this differs from None
+        is_unset = value is None and name not in vars(failure)
         if name != skipped and not is_unset:
             yield name, value
 

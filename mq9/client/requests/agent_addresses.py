@@ -126,7 +126,8 @@ async def find_agent(client: CommandClient, address: str, failure: Mq9Error, use
         new = await _look_up(client, address) if by_name else ""
         if is_missing and not new and used is None and (new := await _new_address(client, address)):
             warn(f"the address {address!r} of an agent", repr(new), stacklevel=4)
-        if is_missing and new and own.get(address) == used:  # a new address may be enough, as for sending
+        # a new address may be enough, as for sending
+        if is_missing and new and own.get(address) == used:
             await open_with_key(client, new)
             own[address] = own.get(new, new)
     return own.get(address) != used

@@ -26,7 +26,8 @@ _TEMPORARY: Final = frozenset(("aufs", "fuse-overlayfs", "overlay", "ramfs", "tm
 def known_key() -> str:
     """The key in the environment, or in the file; empty if there is none. Raises INVALID_REQUEST if the file cannot be read."""
     file = _file()
-    is_stored = file is not None and os.access(file, os.F_OK)  # `exists` raises an error in the folder of another user
+    # `exists` raises an error in the folder of another user
+    is_stored = file is not None and os.access(file, os.F_OK)
     return os.environ.get(VARIABLE, "").strip() or (read_text(file).strip() if file is not None and is_stored else "")
 
 
@@ -64,7 +65,8 @@ def create_key(file: Path) -> None:
             stream.flush()
             os.fsync(stream.fileno())
         with suppress(FileExistsError):
-            os.link(draft, file)  # unlike `replace`, this does not overwrite the key of another program
+            # unlike `replace`, this does not overwrite the key of another program
+            os.link(draft, file)
     finally:
         draft.unlink(missing_ok=True)
 
@@ -72,7 +74,8 @@ def create_key(file: Path) -> None:
 def is_temporary(folder: Path, mounts: Path = Path("/proc/self/mountinfo")) -> bool:
     """Whether a folder, which may not exist yet, ends with the container or the machine. Only Linux has the list of `mounts`."""
     try:
-        lines = os.fsdecode(mounts.read_bytes()).removesuffix("\n").split("\n")  # a folder can have any name
+        # a folder can have any name
+        lines = os.fsdecode(mounts.read_bytes()).removesuffix("\n").split("\n")
     except OSError:
         return False
     kinds = {}
@@ -89,4 +92,4 @@ def _warn(reason: str) -> None:
         "the mailboxes of new agents have no owner, so every client can read them, because there is no agent key: %s. Set %s to "
         "the same secret text for all programs that run these agents",
         reason, VARIABLE,
-    )  # fmt: skip
+    )

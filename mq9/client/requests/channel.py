@@ -105,7 +105,7 @@ class Channel:
     def command(
         self, name: str, arguments: tuple[str, ...], fields: Mapping[str, object], headers: dict[str, str] | None,
         timeout_s: float,
-    ) -> Coroutine[Any, Any, dict[str, Any]]:  # fmt: skip
+    ) -> Coroutine[Any, Any, dict[str, Any]]:
         """Send a command with any headers, and return the fields of its reply."""
         target = self.subject(name, *arguments) if arguments else subject(name)
         return self.connection.call(self.attempts(timeout_s), target, json_body(fields), reply_fields, headers)
@@ -177,7 +177,7 @@ class Channel:
             events.on_lost()
             return token
         config = {"window": size, "num_msgs": size or 1, "max_wait_ms": 5000, "fence": True, "hold": True,
-                  "ack_wait_ms": milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}  # fmt: skip
+                  "ack_wait_ms": milliseconds(lease_s), **({"worker": events.worker} if events.worker else {})}
         config |= replay_config(events.version)
         body = {"group_name": group_name, "deliver": "earliest", "force_deliver": False, "encoding": "base64", "config": config}
         body |= {"tags": events.tags} if events.tags else {}

@@ -109,7 +109,8 @@ class CommandClient:
         self._ack_ids = AckIds(self._ids.next)
         self._reply_form = ReplyForm()
         self._repeated = RepeatedMessages()
-        self.own_mailboxes: dict[str, str] = {}  # complete addresses of agents that this client can read, by public address
+        # complete addresses of agents that this client can read, by public address
+        self.own_mailboxes: dict[str, str] = {}
         self.own_agents: dict[str, str] = {}  # the same by name
         self.names = Names()
 
@@ -150,7 +151,7 @@ class CommandClient:
     async def command(
         self, name: str, *arguments: str, fields: Mapping[str, object], msg_id: str | None = None, wait_s: float = 0,
         timeout_s: float | None = None,
-    ) -> dict[str, Any]:  # fmt: skip
+    ) -> dict[str, Any]:
         """Send a command that has no method of its own, for example `command("TASK.DELETE", address, id, fields={})`.
 
         `wait_s` is added to the deadline. Returns the fields of the reply.
@@ -248,7 +249,8 @@ class CommandClient:
             # If a lost attempt has removed the mailbox, its address can now be the name of an agent with another one.
             if await find_agent(self, mail_address, failure, used, by_name=not attempts.responses_lost):
                 await self.mailbox_remove(mail_address, timeout_s=timeout_s)
-            elif isinstance(failure, Forbidden) or not attempts.responses_lost:  # otherwise that attempt has removed it
+            elif isinstance(failure, Forbidden) or not attempts.responses_lost:
+                # otherwise that attempt has removed it
                 raise
 
     @finds_agent
@@ -277,7 +279,7 @@ class CommandClient:
     async def post(
         self, mail_address: str, payload: Payload, options: SendOptions, extra: Mapping[str, str], timeout_s: float | None = None,
         head: Head | None = None,
-    ) -> dict[str, Any]:  # fmt: skip
+    ) -> dict[str, Any]:
         """Send a message with `extra` headers of the protocol, and return the fields of the reply.
 
         With `seal_for`, `head` replaces that of an ordinary message, and the result has its id as `sealed_id`.
@@ -304,7 +306,8 @@ class CommandClient:
                 raise
             return await self.post(mail_address, payload, options, extra, timeout_s, given_head)
         except RequestError as failure:
-            if failure.code != "PAYLOAD_TOO_LARGE" or "mq9-if-generation" in extra:  # an answer cannot be a file
+            # an answer cannot be a file
+            if failure.code != "PAYLOAD_TOO_LARGE" or "mq9-if-generation" in extra:
                 raise
             raise from_reply(failure.code, f"{failure.text}; send it as a file: a `Path`, or `io.BytesIO(data)`") from None
         if head is not None:
@@ -340,7 +343,7 @@ class CommandClient:
     async def fetch(
         self, mail_address: str, *, group_name: str | None = None, num_msgs: int = FETCH_MESSAGES_DEFAULT,
         max_wait_s: float = FETCH_WAIT_S, timeout_s: float | None = None, **options: Unpack[FetchOptions],
-    ) -> list[Message]:  # fmt: skip
+    ) -> list[Message]:
         """Up to `num_msgs` messages, the most urgent first. Waits up to `max_wait_s` for the first message.
 
         With a group, the broker leases the messages to this connection until the client acknowledges them
@@ -360,7 +363,7 @@ class CommandClient:
         }
         # On the wire, an empty group name means "no group". Every published SDK always sends `force_deliver`.
         body = {"group_name": group_name or None, "deliver": "earliest", "force_deliver": False, "encoding": "base64",
-                "tags": list(tags) if tags else None, **options}  # fmt: skip
+                "tags": list(tags) if tags else None, **options}
         attempts = self.channel.attempts((self.timeout_s if timeout_s is None else timeout_s) + max_wait_s)
         target = self.channel.subject("MSG.FETCH", mail_address)
 
@@ -386,7 +389,7 @@ class CommandClient:
     async def ack(
         self, mail_address: str, group_name: str, msg_id: int | Iterable[int], *, timeout_s: float | None = None,
         **options: Unpack[AckOptions],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Acknowledge messages of a group, or report another outcome. Returns once this is durable.
 
         One id acknowledges that message and all messages before it in the same FETCH. Several ids, or an id with
@@ -401,11 +404,12 @@ class CommandClient:
         fields = {
             "group_name": group_name, "mail_address": self.channel.destination(mail_address),
             "outcome": None if outcome == "done" else outcome, "traceback": options.get("traceback"),
-            "nack": outcome in ("retry", "release", "dead") or None,  # for brokers that do not know `outcome`
+            # for brokers that do not know `outcome`
+            "nack": outcome in ("retry", "release", "dead") or None,
             "reason": short_reason(options.get("reason") or "") or None, "delay": options.get("delay_s"),
             "at": None if options.get("at") is None else moment_s("at", options["at"]),
             "fence": options.get("fence"), "ack_wait_ms": _milliseconds(options.get("ack_wait_s")), "sends": options.get("sends"),
-        }  # fmt: skip
+        }
         needs_id = bool(options.get("fence")) and outcome != "working"
         if outcome != "done":
             msg_id = [msg_id] if isinstance(msg_id, int) else list(msg_id)
@@ -421,14 +425,15 @@ class CommandClient:
                         attempts, self.channel.subject("MSG.ACK", mail_address), body, reply_fields, headers
                     )
             except DeliveryLost as failure:
-                lost = failure  # the remaining requests may contain ids that the broker can acknowledge
+                # the remaining requests may contain ids that the broker can acknowledge
+                lost = failure
         if lost is not None:
             raise lost
 
     async def nack(
         self, mail_address: str, group_name: str, msg_id: int | Iterable[int], *, delay_s: float = 0.0,
         timeout_s: float | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Return messages to a group: the broker delivers them again, at once or after `delay_s` seconds."""
         await self.ack(mail_address, group_name, msg_id, timeout_s=timeout_s, outcome="retry", delay_s=delay_s)
 
@@ -436,7 +441,7 @@ class CommandClient:
     async def query(
         self, mail_address: str, *, key: str | None = None, limit: int | None = None, since: float | None = None,
         tags: Iterable[str] | None = None, timeout_s: float | None = None,
-    ) -> list[Message]:  # fmt: skip
+    ) -> list[Message]:
         """The stored messages that match all of `key`, `tags` and `since`, in order of their ids. `since` is
         in seconds or milliseconds since 1970. A query leases nothing and changes no group."""
         body = json_body({"key": key, "limit": limit, "since": since, "tags": list(tags) if tags else None, "encoding": "base64"})
@@ -476,7 +481,7 @@ class CommandClient:
     async def agent_discover(
         self, query: str | None = None, *, keywords: bool = False, limit: int = 20, page: int = 1,
         timeout_s: float | None = None, **filters: Unpack[DiscoverFilters],
-    ) -> Agents:  # fmt: skip
+    ) -> Agents:
         """Agents that can do what `query` describes, the best match first. Without it: all agents, newest first.
 
         The broker compares meaning and words; with `keywords`, only words.
@@ -486,7 +491,8 @@ class CommandClient:
         fields = {"text" if keywords else "semantic": query, "limit": limit, "page": page, **filters}
         reply = await self._model_command("AGENT.DISCOVER", {**fields, "tags": list(tags) if tags else None}, timeout_s)
         agents = reply.get("agents") or []
-        if filters.get("verified") and not all(each.get("verified") is True for each in agents):  # an older broker ignores it
+        # an older broker ignores it
+        if filters.get("verified") and not all(each.get("verified") is True for each in agents):
             agents, reply["total"] = [each for each in agents if each.get("verified") is True], 0
         return Agents(agents, reply.get("total") or len(agents), partial=bool(reply.get("partial")))
 

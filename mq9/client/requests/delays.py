@@ -23,7 +23,7 @@ class DelayCommands(CommandClient):
     async def delayed_move(
         self, mail_address: str, delay_id: str | Receipt, *, delay_s: Duration | None = None, at: Moment | None = None,
         timeout_s: float | None = None,
-    ) -> int:  # fmt: skip
+    ) -> int:
         """Make a delayed message due in `delay_s` seconds, or `at` a time. Returns the new time in milliseconds since 1970.
 
         Raises NotFound if the message is unknown, or due already.

@@ -32,7 +32,8 @@ class Instance:
     name: str
     send_report: Callable[[CommandClient], Awaitable[None]]
     address: str = ""  # the public one of its mailbox
-    lease_id: str = ""  # of the lease to which the broker has attached it; empty with an older broker
+    # of the lease to which the broker has attached it; empty with an older broker
+    lease_id: str = ""
     is_report_due: bool = False  # the broker may lack its latest report
     has_lost_workers: bool = False  # as its latest report says
 
@@ -48,7 +49,8 @@ class Heartbeats:
         self._loop = loop
         self._instances: dict[Instance, None] = {}
         self._reports: dict[Instance, asyncio.Task[None]] = {}  # in progress
-        self._workers: Counter[str] = Counter()  # running consumers with a function, by public address
+        # running consumers with a function, by public address
+        self._workers: Counter[str] = Counter()
         self._unserved: set[str] = set()  # own mailboxes whose last worker has ended with an error
         self._checks: set[asyncio.Task[None]] = set()  # of workers that have just ended
         self._turns = Turns(client.channel.connection)
@@ -110,7 +112,8 @@ class Heartbeats:
     def _start(self) -> None:
         if self._task is None:
             self._client.channel.connection.on_reconnect = self._is_due.set
-            self._task = asyncio.create_task(self._run(), context=Context())  # not in the trace of the first agent
+            # not in the trace of the first agent
+            self._task = asyncio.create_task(self._run(), context=Context())
 
     def _stop(self) -> None:
         if self._task is not None:

@@ -39,9 +39,11 @@ if TYPE_CHECKING:
 
 PART_BYTES_MAX: Final = 512 * 1024  # in base64, it still fits into a reply of the usual size
 PARTS_IN_FLIGHT: Final = 4  # they share a commit
-PART_TIMEOUT_S: Final = 30.0  # at least: a part needs longer than other requests, and a failure loses the whole upload
+# at least: a part needs longer than other requests, and a failure loses the whole upload
+PART_TIMEOUT_S: Final = 30.0
 FILES_MAX: Final = 32  # in one value; the limit of the broker
-SLOW_S: Final = 1.0  # on a slower connection, several parts would delay a PING until the client reconnects
+# on a slower connection, several parts would delay a PING until the client reconnects
+SLOW_S: Final = 1.0
 
 Result = TypeVar("Result")
 Put = Callable[[bytes, dict[str, str]], Awaitable[None]]  # stores one part with these headers

@@ -71,7 +71,7 @@ class ScheduleCommands(CommandClient):
     async def schedule(
         self, mail_address: str, when: str | Duration | datetime, payload: Payload, *, timeout_s: float | None = None,
         **options: Unpack[ScheduleOptions],
-    ) -> Schedule:  # fmt: skip
+    ) -> Schedule:
         """Let the broker send a message: at the times of a cron text, every N seconds, or once at a datetime with a time zone.
 
         The same `name` replaces a schedule. An unchanged one keeps its next time and its pause, so a program can call this
@@ -86,7 +86,7 @@ class ScheduleCommands(CommandClient):
         fields: dict[str, Any] = {
             "name": options.pop("name", NAME_DEFAULT), **_when_field(when), "timezone": None if zone is None else str(zone),
             "missed": options.pop("missed", None),
-        }  # fmt: skip
+        }
         opens_task = {"mq9-task": "new"} if options.pop("task", False) else {}
         headers = {**send_headers(cast(SendOptions, options)), **opens_task}
         fields["message"] = message_fields(*encode_message(payload, headers))

@@ -16,9 +16,11 @@ AT_ONCE: Final = 32  # enough to share commits and writes
 # outlast the timeouts of its dials and heartbeats.
 AT_ONCE_PER_LOOP: Final = 256
 AT_ONCE_MIN: Final = 2  # of each client, so that none waits for the broker of another
-TURN_S: Final = 1.0  # a slower request gives up its place, so that an unavailable shard does not block the others
+# a slower request gives up its place, so that an unavailable shard does not block the others
+TURN_S: Final = 1.0
 
-_busy: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()  # `Turns` with a place in use
+# `Turns` with a place in use
+_busy: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, int]] = WeakKeyDictionary()
 
 
 class Turns:
@@ -28,7 +30,8 @@ class Turns:
         self._connection = connection
         self._turn_s = turn_s
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._timers: dict[asyncio.Future[None], asyncio.TimerHandle] = {}  # of the turns that have a place
+        # of the turns that have a place
+        self._timers: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
         self._is_busy = False
 
     @asynccontextmanager

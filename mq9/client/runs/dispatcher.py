@@ -17,7 +17,8 @@ from mq9.client.runs.waits import SETTLE_S, Waits
 from mq9.client.runtime.stacks import iterates_set, may_have_callbacks
 
 TURNS: Final = 64  # of the event loop at most, in which an outcome passes twenty levels of `gather`
-PROMPT_S: Final = 0.002  # in sequential code, nobody counts turns: a call within this time has not waited for IO
+# in sequential code, nobody counts turns: a call within this time has not waited for IO
+PROMPT_S: Final = 0.002
 BUSY_S_MAX: Final = 60.0  # a stall waits so long for branches that work
 
 
@@ -32,7 +33,8 @@ class Dispatcher:
         self.latest: Call | None = None  # that was delivered or dropped
         self.stalled_s = 0.0  # the end of the latest stall
         self.has_got_set = False  # `wait` has returned several branches at once
-        self._has_lost_order = False  # `as_completed` has started its tasks in another order, and a semaphore has kept this
+        # `as_completed` has started its tasks in another order, and a semaphore has kept this
+        self._has_lost_order = False
         self._replay = replay
         self._waits = waits
         self._timeouts = timeouts

@@ -19,7 +19,8 @@ from mq9.client.replay.journal import ANSWER, Row
 from mq9.client.tasks.task_records import check_name  # noqa: F401  # earlier releases had it here
 
 QUESTION: Final = "question"  # the name of those that have none
-_NAMING_FIELDS: Final = ("id", "pk", "key", "name", "url", "path", "email")  # of an object that JSON cannot represent
+# of an object that JSON cannot represent
+_NAMING_FIELDS: Final = ("id", "pk", "key", "name", "url", "path", "email")
 _TRAITS: Final = (str, int, UUID, os.PathLike)
 _PLAIN: Final = (str, int, float, list, dict)
 _PARTS_MAX: Final = 20
@@ -101,6 +102,7 @@ def input_json(values: Iterable[Any]) -> bytes:
     for value in values:
         try:
             parts.append(_encode_input(value))
-        except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):  # such as a dict whose keys have no order
+        except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):
+            # such as a dict whose keys have no order
             parts.append(type(value).__name__.encode())
     return b",".join(parts)

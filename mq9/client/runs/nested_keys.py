@@ -7,7 +7,8 @@ import hashlib
 from collections import Counter
 from contextvars import ContextVar
 
-calling_thread: ContextVar[int] = ContextVar("calling_thread", default=0)  # that waits for this call on the event loop
+# that waits for this call on the event loop
+calling_thread: ContextVar[int] = ContextVar("calling_thread", default=0)
 
 
 class NestedKeys:

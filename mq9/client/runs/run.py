@@ -123,11 +123,14 @@ class Run:
         self.dispatcher = Dispatcher(self.replay, waits, self.timeouts, link.started_s, self.report_warnings)
         self.writer = RowWriter(link, store, waits)
         self.warnings: list[str] = []
-        self.before_snapshot: list[Call] = []  # the function has made them before it read its snapshot
+        # the function has made them before it read its snapshot
+        self.before_snapshot: list[Call] = []
         self.sent = [row for row in store.rows if row.kind == SEND]  # by earlier runs; see sends.py
         self.send_counts: Counter[tuple[str, ...]] = Counter()
-        self.withdrawn: dict[tuple[str, str, str], Call] = {}  # an equal call continues each of them
-        self._errors: dict[int, tuple[BaseException, Call]] = {}  # that calls have raised, by their `id`
+        # an equal call continues each of them
+        self.withdrawn: dict[tuple[str, str, str], Call] = {}
+        # that calls have raised, by their `id`
+        self._errors: dict[int, tuple[BaseException, Call]] = {}
         self._joins = Joins()
         self._has_winner = False  # a branch has ended before others
         self._warned = {(row.name, row.key) for row in store.rows if row.kind == WARNING}
@@ -185,7 +188,8 @@ class Run:
             call.follows = next(iter(self.calls_behind(handled)), call.follows)
         self._joins.on_call(call)
         if link.function_thread or not self.dispatcher.is_prompt:
-            call.late_ms = self.age_ms(max(branch.since_s, self.dispatcher.stalled_s))  # or each stall would be longer
+            # or each stall would be longer
+            call.late_ms = self.age_ms(max(branch.since_s, self.dispatcher.stalled_s))
         return call
 
     def _digest_in_scope(self, json: bytes) -> str:

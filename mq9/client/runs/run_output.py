@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from mq9.client.consumers.reading import Reading
 
 _KEPT_PARTS_MAX: Final = 65_536  # the broker joins no more than these
-_KEPT_BYTES_MAX: Final = 8 * UNSENT_BYTES_MAX  # most of it is labels, and joined tokens share theirs
+# most of it is labels, and joined tokens share theirs
+_KEPT_BYTES_MAX: Final = 8 * UNSENT_BYTES_MAX
 
 
 @dataclass(slots=True)
@@ -52,7 +53,8 @@ class Source:
         try:
             yield
         finally:
-            _sources.set(outer)  # not with a token: Python closes an abandoned generator in another context
+            # not with a token: Python closes an abandoned generator in another context
+            _sources.set(outer)
 
     def add(self, part: _Emitted) -> None:
         self._parts.append(part)

@@ -43,7 +43,8 @@ async def send_items(link: TaskLink, sends: list[Send]) -> list[dict[str, Any]] 
     items = []
     for item, raw, options, *_ in sends:
         address = await address_of(link, item["to"])
-        if address != item["to"] and options.get("seal_for") is not None:  # the envelope contains the address
+        # the envelope contains the address
+        if address != item["to"] and options.get("seal_for") is not None:
             item["payload"] = send_item(address, raw, options, link.client.sealer)["payload"]
         items.append({**item, "to": address})
     return items or None

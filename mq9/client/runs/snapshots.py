@@ -54,7 +54,8 @@ class Asked:
     question: Any
     row: Row
     until_ms: int = 0
-    fields: dict[str, Any] = field(default_factory=dict)  # `ask` of the TASK.UPDATE, if this run asks it
+    # `ask` of the TASK.UPDATE, if this run asks it
+    fields: dict[str, Any] = field(default_factory=dict)
     call: int = 0
     time_ms: int = 0  # of the answer, if it has started this run
     is_saved: bool = False  # a run has used the answer before it saved the snapshot
@@ -83,7 +84,8 @@ class Snapshot:
     """What the broker has stored for a task."""
 
     value: Any = None
-    json: msgspec.Raw = field(default_factory=lambda: _NULL)  # the value before the function could change it
+    # the value before the function could change it
+    json: msgspec.Raw = field(default_factory=lambda: _NULL)
     floor: int = 0
     answered: list[Asked] = field(default_factory=list)
     interrupted: Asked | None = None  # another wait has ended before the answer has come

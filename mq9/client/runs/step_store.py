@@ -15,7 +15,8 @@ from mq9.client.replay.journal import FORMAT, Event, Row
 from mq9.client.runs.task_link import TaskLink
 from mq9.errors import error
 
-INLINE_BYTES_MAX: Final = 128 * 1024  # each later run loads all rows, and a larger value only if it needs it
+# each later run loads all rows, and a larger value only if it needs it
+INLINE_BYTES_MAX: Final = 128 * 1024
 
 
 class StepStore:
@@ -59,7 +60,8 @@ class StepStore:
         self.rows, self.format = rows, reply.get("journal", 1)
         self.on_reply(reply)
         for row in rows if self._link.is_sealed and not self._is_earlier_task else ():
-            row.value, row.object, row.is_own = await self.value(row), False, True  # the replay relies on their order
+            # the replay relies on their order
+            row.value, row.object, row.is_own = await self.value(row), False, True
         return rows
 
     def is_continued_by(self, reply: dict[str, Any]) -> bool:

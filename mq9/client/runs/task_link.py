@@ -32,14 +32,16 @@ from mq9.protocol.task_states import UNFINISHED
 
 log = logging.getLogger("mq9.client")
 
-VALUES: Final = ("event", "result", "snapshot")  # the fields of a TASK.UPDATE that contain values of the program
+# the fields of a TASK.UPDATE that contain values of the program
+VALUES: Final = ("event", "result", "snapshot")
 REFERENCE_BYTES: Final = 1024  # a smaller snapshot gains nothing as an object
 ROOM_WAIT_S: Final = 3600  # how long finished work waits for a broker that cannot store its result
 _FINAL_CODES: Final = ("INVALID_REQUEST", "INVALID_HEADER", "INVALID_ADDRESS", "PAYLOAD_TOO_LARGE")
 
 Result = TypeVar("Result")
 
-running_task: ContextVar[Any] = ContextVar("running_task")  # the `RunningTask` of the function that the caller belongs to
+# the `RunningTask` of the function that the caller belongs to
+running_task: ContextVar[Any] = ContextVar("running_task")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +59,8 @@ class TaskLink:
     """`current` is the message that the broker has delivered, and `first` the input of the task. They differ after a question."""
 
     worker = WorkerState()
-    retry_delays_s: tuple[tuple[Exception, float], ...] = ()  # after these errors, the next attempt waits at least so long
+    # after these errors, the next attempt waits at least so long
+    retry_delays_s: tuple[tuple[Exception, float], ...] = ()
 
     def __init__(self, client: CommandClient, message: Message, lease: Callable[[], Lease | None]) -> None:
         self.client = client
@@ -67,7 +70,8 @@ class TaskLink:
         self.lease = lease
         self.loop = asyncio.get_running_loop()
         self.function = asyncio.current_task()  # runs the function, or waits for its thread
-        self.has_shared_keys = False  # an earlier release has begun the task, so nested steps have the key of the outer one
+        # an earlier release has begun the task, so nested steps have the key of the outer one
+        self.has_shared_keys = False
         self.function_thread = 0
         self.function_call: asyncio.Task[Any] | None = None  # the call for which this thread waits
         self.started_s = time.monotonic()
@@ -192,7 +196,8 @@ class TaskLink:
         self, lease: Lease, name: str, task: str, fields: dict[str, Any], headers: dict[str, str] | None
     ) -> Coroutine[Any, Any, dict[str, Any]]:
         limit_s = self.client.timeout_s + fields.get("max_wait_ms", 0) / 1000
-        return self.client.channel.command(name, (lease.mail_address, task), fields, headers, limit_s)  # internal
+        # internal
+        return self.client.channel.command(name, (lease.mail_address, task), fields, headers, limit_s)
 
     async def repeat(self, request: Callable[[Lease], Coroutine[Any, Any, Result]], *, waits_for_room: bool = False) -> Result:
         """Send a request, and repeat it until the broker has replied or the lease has ended.

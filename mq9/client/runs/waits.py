@@ -58,11 +58,14 @@ class Waits:
         self.linger_s = link.client.linger_s
         self.is_suspended = False
         self.is_urgent = False  # the run ends as soon as its work has
-        self.function: asyncio.Task[Any] | None = None  # the end of the run cancels it. None: only `at_once` ends the run
+        # the end of the run cancels it. None: only `at_once` ends the run
+        self.function: asyncio.Task[Any] | None = None
         self.branches: set[asyncio.Task[Any]] = set()  # that have made a call
         self.on_over: Callable[[], None] = lambda: None
-        self.on_idle: Callable[[], bool] = lambda: False  # only waits remain; True: it has woken the function
-        self.park: Callable[[], asyncio.Future[bool] | None] = lambda: None  # keeps a suspended run; True: it continues
+        # only waits remain; True: it has woken the function
+        self.on_idle: Callable[[], bool] = lambda: False
+        # keeps a suspended run; True: it continues
+        self.park: Callable[[], asyncio.Future[bool] | None] = lambda: None
         self._link = link
         self._hand_over = hand_over
         self._must_suspend_now = must_suspend_now
@@ -72,7 +75,8 @@ class Waits:
         self._waits: dict[Wait, asyncio.Future[Any]] = {}  # with their outcomes
         self._questions: dict[Wait, float] = {}  # those of them, with the time of their start
         self._watcher: asyncio.Task[None] | None = None  # measures the pause
-        self._ending: asyncio.Task[None] | None = None  # the broker is getting the waits, or has those of a parked run
+        # the broker is getting the waits, or has those of a parked run
+        self._ending: asyncio.Task[None] | None = None
         self._parked: asyncio.Future[bool] | None = None
         self._is_closed = False
 
@@ -119,7 +123,8 @@ class Waits:
         if self.is_suspended and self.function in (None, asyncio.current_task()):
             raise Suspended
         if self.is_over:
-            raise asyncio.CancelledError  # asyncio would log another exception of a branch that the function does not await
+            # asyncio would log another exception of a branch that the function does not await
+            raise asyncio.CancelledError
 
     @contextmanager
     def work(self) -> Iterator[None]:
@@ -197,7 +202,8 @@ class Waits:
         if not (has_question or self.is_urgent) and (self.survey().is_queued or not await self._must_suspend_now()):
             await asyncio.sleep(self.linger_s - SETTLE_S)
         await self._wait_while_busy(QUESTION_S_MAX if has_question else BUSY_S_MAX)
-        if not any(future.done() for future in self._waits.values()):  # otherwise its branch is about to continue
+        # otherwise its branch is about to continue
+        if not any(future.done() for future in self._waits.values()):
             self._begin_end()
 
     async def _wait_while_busy(self, limit_s: float) -> None:

@@ -73,7 +73,8 @@ class BackgroundThread:
 _lock = green.thread_lock()
 _thread: BackgroundThread | None = None
 _process_number = 0
-_inherited: list[BackgroundThread] = []  # Python must not clean them up: the parent still uses their selectors
+# Python must not clean them up: the parent still uses their selectors
+_inherited: list[BackgroundThread] = []
 
 
 def acquire() -> BackgroundThread:
@@ -110,7 +111,8 @@ def _on_forked() -> None:
     if open_sockets:
         nothing = os.open(os.devnull, os.O_RDWR)
         for descriptor in open_sockets:
-            os.dup2(nothing, descriptor)  # the number stays valid, because Python objects still own it
+            # the number stays valid, because Python objects still own it
+            os.dup2(nothing, descriptor)
         os.close(nothing)
         open_sockets.clear()
     if _thread is not None:

@@ -17,7 +17,8 @@ from mq9.client.runtime import green
 
 Result = TypeVar("Result")
 
-_call: Final[ContextVar[Call[Any] | None]] = ContextVar("call", default=None)  # that has started the current task
+# that has started the current task
+_call: Final[ContextVar[Call[Any] | None]] = ContextVar("call", default=None)
 
 
 class Call(Generic[Result]):
@@ -26,7 +27,8 @@ class Call(Generic[Result]):
     __slots__ = ("_loop", "_task", "is_awaited", "jobs")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Result]) -> None:
-        self.jobs: green.Handover[Callable[[], None] | None] = green.Handover()  # for the caller; None at the end
+        # for the caller; None at the end
+        self.jobs: green.Handover[Callable[[], None] | None] = green.Handover()
         self.is_awaited = True
         self._loop = loop
         self._task: asyncio.Task[Result]
@@ -62,7 +64,8 @@ class Call(Generic[Result]):
     def _cancel(self) -> None:
         """After the first step of the task, as in asyncio, so that the work can clean up."""
         self._loop.call_soon(self._task.cancel)
-        self._task.add_done_callback(lambda task: task.cancelled() or task.exception())  # marks it as retrieved
+        # marks it as retrieved
+        self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
 
 class BackgroundLoop(asyncio.SelectorEventLoop):
@@ -100,7 +103,8 @@ class BackgroundLoop(asyncio.SelectorEventLoop):
 
 def _original_selector() -> selectors.BaseSelector:
     """The libraries remove or change all public classes of `selectors`."""
-    if not hasattr(select, "POLLIN"):  # Windows: the patched one works with a hub in the background thread
+    # Windows: the patched one works with a hub in the background thread
+    if not hasattr(select, "POLLIN"):
         return selectors.DefaultSelector()
 
     class Selector(selectors._PollLikeSelector):  # noqa: SLF001  # see above

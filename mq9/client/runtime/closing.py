@@ -40,7 +40,8 @@ class Closing:
         else:
             self._may_close.set()
         with self._lock:
-            if self._task is None or not self._task.get_loop().is_running():  # a loop that has stopped would never close
+            # a loop that has stopped would never close
+            if self._task is None or not self._task.get_loop().is_running():
                 self._task = asyncio.create_task(self._run(), context=Context())
 
     async def wait(self) -> None:

@@ -105,7 +105,8 @@ class Hub:
     def _receive(self, wait: Callable[..., None]) -> None:
         while True:
             wait(self._reader, read=True)
-            if self.process != os.getpid():  # greenlets survive a `fork`, but the bytes are for the parent
+            # greenlets survive a `fork`, but the bytes are for the parent
+            if self.process != os.getpid():
                 return
             self._reader.recv(4096)
             while self._calls:
@@ -146,7 +147,8 @@ class Handover(Generic[Item]):
 
     def get(self, timeout_s: float | None = None) -> Item:
         """The oldest item. Raises `queue.Empty` after the timeout."""
-        if not library() or (hub := Hub.here()).greenlet is current():  # the hub cannot let others run
+        # the hub cannot let others run
+        if not library() or (hub := Hub.here()).greenlet is current():
             return self._items.get(timeout=timeout_s)
         end_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:

@@ -34,10 +34,13 @@ class Survey:
 
     def __init__(self) -> None:
         self.is_busy = False  # one works, or waits for IO
-        self.is_queued = False  # one waits for a lock, a queue or a thread, behind which anything can happen
-        self.is_limited = False  # it is a lock, a full queue or a pool, which may have admitted other branches
+        # one waits for a lock, a queue or a thread, behind which anything can happen
+        self.is_queued = False
+        # it is a lock, a full queue or a pool, which may have admitted other branches
+        self.is_limited = False
         self.is_shuffled = False  # `as_completed` has started tasks in the order of a set
-        self.has_join = False  # one waits for tasks that can outlive this wait, as with `wait` or `shield`
+        # one waits for tasks that can outlive this wait, as with `wait` or `shield`
+        self.has_join = False
         self.has_timeout = False
         self._frames: list[FrameType] = []
         self._seen: set[asyncio.Future[Any]] = set()
@@ -104,7 +107,8 @@ class Survey:
         held = (each for task in self._seen if isinstance(task, asyncio.Task) for each in _held_by(task))
         times = [each.when() for each in active_timeouts(held)]
         calls = (each for each in self._frames if (_package(each), each.f_code.co_name) == ("asyncio", "wait_for"))
-        times += [handle.when() for each in calls if (handle := each.f_locals.get("timeout_handle"))]  # Python 3.11
+        # Python 3.11
+        times += [handle.when() for each in calls if (handle := each.f_locals.get("timeout_handle"))]
         return [each for each in times if each is not None]
 
     def holds_resources(self) -> bool:
@@ -237,7 +241,8 @@ def coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
 
 def active_timeouts(held: Iterable[object]) -> list[asyncio.Timeout]:
     """Among the objects to which coroutines refer."""
-    blocks = [each.__self__ if type(each) is MethodType else each for each in held]  # or their bound `__aexit__`
+    # or their bound `__aexit__`
+    blocks = [each.__self__ if type(each) is MethodType else each for each in held]
     return [each for each in blocks if type(each) is asyncio.Timeout and "[active]" in repr(each)]
 
 
@@ -281,6 +286,7 @@ def task_arguments() -> list[Any]:
     frame = getattr(task.get_coro(), "cr_frame", None) if task else None
     if frame is None or _package(frame) in _RUNTIME:
         job = _job.get()
-        return list(job.task[1] if hasattr(job, "task") else getattr(job, "args", ()))  # `task` is from Python 3.14
+        # `task` is from Python 3.14
+        return list(job.task[1] if hasattr(job, "task") else getattr(job, "args", ()))
     names = frame.f_locals
     return [names.get(name) for name in frame.f_code.co_varnames[: frame.f_code.co_argcount]]

@@ -54,7 +54,8 @@ class FunctionThreads(Executor):
                 future.set_exception(failure) if failure is not None else future.set_result(result)
             del call, future, function, result, failure  # the next call may come much later
 
-    def shutdown(self, wait: bool = False, *, cancel_futures: bool = True) -> None:  # as in Executor
+    # as in Executor
+    def shutdown(self, wait: bool = False, *, cancel_futures: bool = True) -> None:
         """End the threads when their functions end. Whoever still waits for a function gets a CancelledError."""
         for future in tuple(self._unfinished):
             with contextlib.suppress(InvalidStateError):

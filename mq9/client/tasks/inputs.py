@@ -58,7 +58,8 @@ def _typed_converter(kind: Any, members: list[Any]) -> Convert:
     except TypeError as failure:
         if len(members) == 1:
             raise error("INVALID_REQUEST", reason=f"no payload can become a {kind}: {failure}") from None
-    return partial(_first_that_fits, members, [converter(member) for member in members])  # msgspec cannot combine these types
+    # msgspec cannot combine these types
+    return partial(_first_that_fits, members, [converter(member) for member in members])
 
 
 def itself(message: Message) -> Message:
@@ -84,7 +85,8 @@ def json_converter(kind: Any) -> Callable[[bytes], Any]:
         members = list(union_members(kind))
         if len(members) == 1:
             raise
-    return partial(_first_json_that_fits, [json_converter(member) for member in members])  # msgspec cannot combine these types
+    # msgspec cannot combine these types
+    return partial(_first_json_that_fits, [json_converter(member) for member in members])
 
 
 def record_converters(kind: Any) -> Records:

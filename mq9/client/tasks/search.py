@@ -21,7 +21,8 @@ from mq9.errors import NotFound, error
 from mq9.protocol.address import public_address
 from mq9.protocol.task_names import quote_msg_id
 
-_NEWER_FILTERS: Final = ("msg_id", "tags", "waiting", "error", "error_group")  # a broker before release 0.7 ignores them
+# a broker before release 0.7 ignores them
+_NEWER_FILTERS: Final = ("msg_id", "tags", "waiting", "error", "error_group")
 _TASK_ID_CHARS: Final = 26
 
 BulkAction = Literal["retry", "cancel", "resume", "delete"]

@@ -76,7 +76,8 @@ class Task:
         self._client = client
         self._first_address = self.reader.address
         self._last_event = 0
-        self.given_address = self.reader.address  # with the owner token, if the program has named it; `id` has none
+        # with the owner token, if the program has named it; `id` has none
+        self.given_address = self.reader.address
         self._question: Any = None  # the value of this event, as the broker has it
         self.asked: Question | None = None  # if `TaskGroup.questions` has returned the task
 
@@ -98,7 +99,8 @@ class Task:
 
     async def attempts(self) -> list[Attempt]:
         """The latest runs of the function, with their workers and tracebacks."""
-        await open_with_key(self._client, self.reader.address)  # only the owner of a private mailbox gets those
+        # only the owner of a private mailbox gets those
+        await open_with_key(self._client, self.reader.address)
         return msgspec.convert((await self.reader.get(limit=0, details=True)).get("attempts") or [], list[Attempt])
 
     async def tree(self) -> list[TaskNode]:
@@ -117,7 +119,8 @@ class Task:
     async def steps(self, *, after: int = 0) -> list[Step]:
         """What the function has stored: steps, failed tries, sleeps, signals ... `after` is the `number` of a known one."""
         await self.reader.get(limit=0)  # finds the current address
-        await open_with_key(self._client, self.reader.address)  # only the owner of a private mailbox gets results
+        # only the owner of a private mailbox gets results
+        await open_with_key(self._client, self.reader.address)
         steps: list[Step] = []
         while True:
             fields = {"after": after, "values": True}
@@ -157,7 +160,8 @@ class Task:
             reply = await self.reader.follow(getting, math.inf if follow else 0)
             for fields in reply["events"]:
                 after = fields["generation"]
-                if after < reply["generation"] or "moved_to" not in reply:  # the last event before a move is only a reference
+                # the last event before a move is only a reference
+                if after < reply["generation"] or "moved_to" not in reply:
                     self._last_event, self._question = after, fields.get("event")
                     self.reader.knows_own_question |= fields["state"] in ASKING
                     yield self.reader.event(fields)
@@ -226,7 +230,8 @@ class Task:
         if self._last_event != generation:
             event = next((each.get("event") for each in (await self.reader.get(after=generation - 1, limit=1))["events"]), None)
         options, head = SendOptions(), None
-        if self.reader.seal is not None:  # the answer names its question, so the broker cannot use it for another one
+        # the answer names its question, so the broker cannot use it for another one
+        if self.reader.seal is not None:
             _, asked = self._client.sealer.open_value(event, "event", self.reader.seal)
             options, head = (
                 SendOptions(seal_for=self.reader.seal.agent),
@@ -254,7 +259,8 @@ class Task:
         return next(iter(questions), None)
 
     async def _answer_subtask(self, question_id: str, payload: Payload) -> bool:
-        if self.reader.seal is not None or not question_id:  # the answer would be plain, or for any question
+        # the answer would be plain, or for any question
+        if self.reader.seal is not None or not question_id:
             raise error("INVALID_REQUEST", reason=f"{question_id!r} is not the id of a question that this task can answer")
         fields = {"id": question_id, "answer": msgspec.Raw(encode_json(payload, "answer"))}
         try:

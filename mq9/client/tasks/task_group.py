@@ -35,8 +35,10 @@ log = logging.getLogger("mq9.client")
 
 TASKS_MAX: Final = 100_000  # the limit of the broker
 BATCH_REQUESTS_MAX: Final = 100  # requests in flight; they share a commit
-BATCH_BYTES_MAX: Final = 4 * 1024 * 1024  # of their payloads, so that the last one is answered before its deadline
-_OF_RECORDS: Final = ("keys", "model_dump")  # a loop over a dict, a table or a pydantic model returns its fields
+# of their payloads, so that the last one is answered before its deadline
+BATCH_BYTES_MAX: Final = 4 * 1024 * 1024
+# a loop over a dict, a table or a pydantic model returns its fields
+_OF_RECORDS: Final = ("keys", "model_dump")
 
 
 class TaskGroupStatus(msgspec.Struct, frozen=True):
@@ -75,9 +77,11 @@ class TaskGroup:
     async def questions(self, *, follow: bool = True) -> AsyncIterator[Task]:
         """Each task that waits for an answer, once for each question, until the group has ended. Without `follow`, only those
         that wait now. `task.question` is what it or one of its subtasks asks, and `task.answer` answers this question."""
-        after, wait_s = 0, 0.0  # the first request does not wait, so that an older broker is an error at once
+        # the first request does not wait, so that an older broker is an error at once
+        after, wait_s = 0, 0.0
         while True:
-            reply = await self._page(wait_s, after=TASKS_MAX, questions_after=after, subtasks=True)  # no end ends the wait
+            # no end ends the wait
+            reply = await self._page(wait_s, after=TASKS_MAX, questions_after=after, subtasks=True)
             for each in reply["questions"]:
                 task = self._task(each["task"], each["index"])
                 if "question" in each:

@@ -35,7 +35,8 @@ from mq9.protocol import labels
 log = logging.getLogger("mq9.client")
 
 WAIT_S: Final = 30.0  # one TASK.GET waits this long
-GENERATION_MAX: Final = 1 << 53  # no task has so many events: a TASK.GET for later ones waits for the end of the task
+# no task has so many events: a TASK.GET for later ones waits for the end of the task
+GENERATION_MAX: Final = 1 << 53
 WHY_TIMEOUT_S: Final = 1.0  # a caller whose time is over waits this long for the reason
 match_own_question: Final = re.compile(r"\.([1-9][0-9]{0,15})").fullmatch  # its generation
 # The task, the key of its agent, and its first message.

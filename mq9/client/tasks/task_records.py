@@ -15,8 +15,8 @@ from mq9.protocol.usage import Usage
 
 # See docs/design/replay.md#journal.
 _VALUE_FIELDS: Final = frozenset({
-    "result", "bytes", "parts", "default", "id", "node", "reason", "state", "candidates", "exception", "nested_keys",
-    "fits", "unfit", "types", "subclasses", "class", "base", "$sealed",
+    "result", "bytes", "parts", "default", "id", "node", "reason", "state", "candidates",
+    "exception", "nested_keys", "fits", "unfit", "types", "subclasses", "class", "base", "$sealed",
 })  # fmt: skip
 
 

@@ -55,7 +55,8 @@ NOT_CONNECTED: Final = "not connected yet: write `async with mq9.connect() as cl
 SILENCE_S: Final = 2.0  # see ConnectOptions
 MOVE_PAUSE_S: Final = 60.0  # between two suggestions that the client follows
 LEAVE_TIMEOUT_S: Final = 2.0  # a broker closes the connection one second after LEAVE at the latest
-SUBJECT_BYTES_MAX: Final = 1024  # four times the longest address; servers close the connection after a line of 4 KiB
+# four times the longest address; servers close the connection after a line of 4 KiB
+SUBJECT_BYTES_MAX: Final = 1024
 
 
 def _filter_log(record: logging.LogRecord) -> bool:
@@ -114,7 +115,8 @@ class Connection:
     async def open(self) -> None:
         """Connect. Raises UNAVAILABLE if no server answers,
         and FORBIDDEN if a server rejects the credentials."""
-        if not self.is_closed and self.loop is asyncio.get_running_loop():  # as in `async with await mq9.connect()`
+        # as in `async with await mq9.connect()`
+        if not self.is_closed and self.loop is asyncio.get_running_loop():
             return
         self._begin()
         self._start(await self.dialer.connect())
@@ -182,7 +184,8 @@ class Connection:
     def _on_closed(self) -> None:
         self.is_closed = True
         self.exchange.on_link_lost(self._closed_error())
-        self.exchange.connected.set()  # wakes the callers that wait for a connection; they find that it is closed
+        # wakes the callers that wait for a connection; they find that it is closed
+        self.exchange.connected.set()
 
     def check_open(self) -> None:
         """Raise Closed if the connection is closed, or not open yet."""
@@ -213,7 +216,8 @@ class Connection:
         finally:
             watcher.cancel()
             self._stop_moving()
-            if not self.is_closed and self.exchange.link is not None:  # the event loop ends, and cancels all tasks
+            # the event loop ends, and cancels all tasks
+            if not self.is_closed and self.exchange.link is not None:
                 self.exchange.link.abort()
         self._on_closed()
 
@@ -248,7 +252,8 @@ class Connection:
         now_s = asyncio.get_running_loop().time()
         if link is None or now_s < self._next_move_s or not self.dialer.servers.may_follow:
             return
-        is_announced = address in (link.info.get("connect_urls") or ())  # other clients can publish to the inbox too
+        # other clients can publish to the inbox too
+        is_announced = address in (link.info.get("connect_urls") or ())
         if is_announced and (server := other_server(link.server, address)) is not None:
             self._next_move_s = now_s + MOVE_PAUSE_S
             self._moving = asyncio.create_task(self._move(link, server))
@@ -263,7 +268,8 @@ class Connection:
             other.abort()
             return
         exchange.flush()
-        self._next_link, exchange.link = other, None  # new requests wait, and the replies to the others still arrive
+        # new requests wait, and the replies to the others still arrive
+        self._next_link, exchange.link = other, None
         exchange.connected.clear()
         link.write(publish(LEAVE, b"", b"", b""))
         try:
@@ -309,7 +315,9 @@ class Connection:
             if link.received != received or link.lost.done() or not self.exchange.is_waiting:
                 continue
             link.ping()
-            for _ in range(2):  # a pause of this process, such as a garbage collection, can end one sleep before the PONG is read
+            # a pause of this process, such as a garbage collection, can end one sleep before the
+            # PONG is read
+            for _ in range(2):
                 await asyncio.sleep(silence_s / 2)
             if link.received == received and not link.lost.done():
                 log.warning("no response from %s; reconnecting", self.dialer.where)

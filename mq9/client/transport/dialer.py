@@ -26,8 +26,10 @@ from mq9.nats.tls_first import GREETING_WAIT_S, NO_GREETING
 log = logging.getLogger("mq9.client")
 
 CONNECT_TIMEOUT_S: Final = 5.0
-GREETING_SHARE: Final = 0.4  # of `connect_timeout_s`; then a load balancer can select another broker
-AT_ONCE: Final = 32  # their handshakes take a twentieth of a second of processor time; servers wait for 2 s
+# of `connect_timeout_s`; then a load balancer can select another broker
+GREETING_SHARE: Final = 0.4
+# their handshakes take a twentieth of a second of processor time; servers wait for 2 s
+AT_ONCE: Final = 32
 
 _turns: Final[WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Semaphore]] = WeakValueDictionary()
 
@@ -155,7 +157,8 @@ class Dialer:
 
     def _on_failure(self, server: Server, failure: OSError) -> None:
         log.debug("cannot connect to %s: %r", server.url, failure)
-        if not server.is_announced and (str(failure) or self.last_failure is None):  # a timeout has no text
+        # a timeout has no text
+        if not server.is_announced and (str(failure) or self.last_failure is None):
             self.last_failure = failure
 
     async def _open(self, server: Server, login: asyncio.Lock, greeting_s: float | None) -> Link:
@@ -205,7 +208,8 @@ class Dialer:
         """None if the client does not require TLS."""
         options = self._options
         if self._certificates is not None and not issubclass(type(self._certificates.latest()), ssl.SSLContext):
-            self._certificates = _read_certificates(options)  # monkey patching has replaced the class
+            # monkey patching has replaced the class
+            self._certificates = _read_certificates(options)
         tls = options.get("tls") if self._certificates is None else self._certificates.latest()
         has_tls_url = any(each.scheme in ("tls", "wss") for each in self.servers.configured)
         if tls is None and (has_tls_url or options.get("tls_first") or self.servers.needs_tls(server)):
@@ -222,12 +226,14 @@ class Dialer:
         """
         self.servers.check(server, info)
         given = self._options
-        version = sys.modules["mq9"].__version__  # not an import, because this package imports the client
+        # not an import, because this package imports the client
+        version = sys.modules["mq9"].__version__
         fields: dict[str, object] = {
             "verbose": False, "pedantic": False, "echo": True, "headers": True, "no_responders": True, "protocol": 1,
             "lang": "python3", "version": version, "name": given.get("name", "mq9-python"),
-        }  # fmt: skip
-        if (file := given.get("credentials")) and info.get("nonce"):  # without a nonce, the server knows no nkeys
+        }
+        # without a nonce, the server knows no nkeys
+        if (file := given.get("credentials")) and info.get("nonce"):
             fields.update(self._signed_fields(file, str(info["nonce"])))
         user, password, token = given.get("user"), given.get("password"), given.get("token")
         if user is None or password is None:

@@ -28,7 +28,8 @@ from mq9.nats.frames import Ping, Pong, ProtocolError
 Frame = TypeVar("Frame")
 
 OPEN_AFTER: Final = 20  # requests within IDLE_S
-IDLE_S: Final = 5.0  # without a request, nobody answers a PING, or notices that the broker wants to stop
+# without a request, nobody answers a PING, or notices that the broker wants to stop
+IDLE_S: Final = 5.0
 PAUSE_S: Final = 30.0  # after a failure
 BYTES_MAX: Final = 64 * 1024  # of a payload, and of one read
 
@@ -53,7 +54,8 @@ class Direct:
             return None
         try:
             return self._request(subject, payload, headers, then) if self._prepare() else None
-        except BaseException as failure:  # also after Ctrl-C or a time limit, the reply must not reach the next request
+        except BaseException as failure:
+            # also after Ctrl-C or a time limit, the reply must not reach the next request
             self._close()
             self._paused_until_s = time.monotonic() + PAUSE_S
             if isinstance(failure, OSError | ProtocolError | Mq9Error):

@@ -35,7 +35,8 @@ from mq9.protocol.moves import INBOX_SUFFIX, SUGGESTION
 TOKEN_CHARS: Final = 32  # 128 random bits in each reply subject
 INBOX_SID: Final = b"1"
 EXPIRY_PAUSE_S: Final = 0.01  # at least this time is between two searches for expired requests
-END_PAUSE_S: Final = 0.25  # between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect
+# between two attempts to end a FETCH: it may not wait yet, or be repeated after a reconnect
+END_PAUSE_S: Final = 0.25
 FETCH: Final = "$mq9.AI.MSG.FETCH."
 # The subjects of the requests that can wait, with their address.
 _WAITS: Final = re.compile(r"\$mq9\.AI\.(?:MSG\.FETCH\.(.+)|(?:TASK\.GET|TASK\.STREAM|TASKGROUP\.GET)\.(.+)\.[^.]+)")
@@ -70,9 +71,11 @@ class Exchange:
         self._nats = nats
         self._on_suggestion = on_suggestion
         self._inbox = f"{inbox_prefix}.{secrets.token_hex(11)}{INBOX_SUFFIX if on_suggestion else ''}.".encode()
-        self.new_token = chain.from_iterable(_random_tokens()).__next__  # returns a token for one reply subject
+        # returns a token for one reply subject
+        self.new_token = chain.from_iterable(_random_tokens()).__next__
         self._requests: dict[bytes, _Request] = {}  # by token
-        self._open_requests: dict[bytes, OnReply] = {}  # the same for those that get several replies
+        # the same for those that get several replies
+        self._open_requests: dict[bytes, OnReply] = {}
         self._outbox: list[bytes] = []  # the frames of this iteration of the event loop
         self._checking = asyncio.Lock()  # one suspect at a time
         self._timer: asyncio.TimerHandle | None = None
@@ -145,7 +148,8 @@ class Exchange:
 
     def _expire(self) -> None:
         """End the requests whose deadline has passed."""
-        now_s, next_s = max(self._loop.time(), self._timer_s), math.inf  # a timer can fire a little early
+        # a timer can fire a little early
+        now_s, next_s = max(self._loop.time(), self._timer_s), math.inf
         for request in self._requests.values():
             if request.deadline_s <= now_s:
                 request.fail(TimeoutError())

@@ -174,7 +174,8 @@ class Link(asyncio.BufferedProtocol):
             raise
 
     async def _start_tls(self, tls: ssl.SSLContext | None, tls_name: str) -> None:
-        if self._transport is None or self._transport.is_closing():  # uvloop would raise RuntimeError
+        # uvloop would raise RuntimeError
+        if self._transport is None or self._transport.is_closing():
             raise ConnectionResetError("the server closed the connection")
         context = tls or ssl.create_default_context()
         transport = await self._loop.start_tls(self._transport, self, context, server_hostname=tls_name)
@@ -230,7 +231,8 @@ class Link(asyncio.BufferedProtocol):
         self._descriptor = transport.get_extra_info("socket").fileno()
         open_sockets.add(self._descriptor)
         self.local_port = (transport.get_extra_info("sockname") or ("", 0))[1]
-        self.remote = (transport.get_extra_info("peername") or ("", 0))[:2]  # a socket that was reset has none
+        # a socket that was reset has none
+        self.remote = (transport.get_extra_info("peername") or ("", 0))[:2]
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return _read_buffer.view
@@ -271,7 +273,8 @@ class Link(asyncio.BufferedProtocol):
                     self._has_info.set_result(None)
             case ServerError():
                 self.last_error = frame.text
-                self._rejection = Unauthorized if "authorization" in frame.text.lower() else Rejected  # -ERR has no code
+                # -ERR has no code
+                self._rejection = Unauthorized if "authorization" in frame.text.lower() else Rejected
                 self.server_errors += 1
                 log.debug("%s: %s", self.server.url, frame.text)
                 self._events.on_server_error(frame.text)

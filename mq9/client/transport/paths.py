@@ -23,7 +23,8 @@ from mq9.errors import error
 
 MODE_VARIABLE: Final = "MQ9_ANNOUNCED_SERVERS"
 MODES: Final = ("auto", "follow", "ignore")
-LOOKUP_S: Final = 10  # for so long, all connections of a process share the addresses of an announced name
+# for so long, all connections of a process share the addresses of an announced name
+LOOKUP_S: Final = 10
 
 
 @dataclass(slots=True)
@@ -34,7 +35,8 @@ class _Entrance:
     has_tls: bool
     remote_ip: str
     is_known_direct: bool
-    lookups: dict[str, set[str]] = field(default_factory=dict)  # of the announced hosts that have the configured port
+    # of the announced hosts that have the configured port
+    lookups: dict[str, set[str]] = field(default_factory=dict)
 
     @property
     def is_direct(self) -> bool:
@@ -74,7 +76,8 @@ class Servers:
         if not server.is_announced:
             return
         assert self._entrance is not None
-        is_member = greeting.get("cluster") or greeting.get("connect_urls")  # before release 0.6, brokers have no id
+        # before release 0.6, brokers have no id
+        is_member = greeting.get("cluster") or greeting.get("connect_urls")
         if not is_member or greeting.get("cluster") != self._entrance.cluster:
             raise ConnectionError("the announced address belongs to another cluster")
 

@@ -24,7 +24,9 @@ from mq9.errors import Mq9Error, UnavailableError, error
 
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 2.0
-MODEL_PATIENCE = 4  # a broker may first load its language model, so REGISTER and DISCOVER have this many default deadlines
+# a broker may first load its language model, so REGISTER and DISCOVER have this many default
+# deadlines
+MODEL_PATIENCE = 4
 REPLY_TIME_S_MAX = 1.0  # a retry needs a tenth of the time of the call for its reply, or this much
 
 Result = TypeVar("Result")

@@ -49,7 +49,8 @@ def server_list(servers: str | Iterable[str]) -> list[str]:
         except ValueError:  # the port is not a number
             is_valid = False
         if not is_valid:
-            is_cut = "@" not in url and any("@" in each for each in urls)  # it can be a password up to its comma
+            # it can be a password up to its comma
+            is_cut = "@" not in url and any("@" in each for each in urls)
             shown = "one of the list; in a password, write a comma as %2C" if is_cut else redacted(url)
             raise error("INVALID_REQUEST", reason=f"not a server URL: {shown}")
     if not urls:
@@ -83,7 +84,8 @@ def other_server(server: Server, address: str) -> Server | None:
         host, port = parsed.hostname or "", parsed.port or DEFAULT_PORTS[server.scheme]
     except ValueError:
         return None
-    tls_name = (server.tls_name or server.host) if _is_ip(host) else ""  # a certificate rarely contains an IP address
+    # a certificate rarely contains an IP address
+    tls_name = (server.tls_name or server.host) if _is_ip(host) else ""
     return replace(server, host=host, port=port, path="", tls_name=tls_name, is_announced=True) if host else None
 
 

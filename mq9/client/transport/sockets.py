@@ -56,7 +56,8 @@ async def _resolve(host: str, port: int) -> list[tuple[int, Any]]:
 
 
 async def _connect(family: int, address: Any) -> socket.socket:
-    opened = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)  # asyncio sets TCP_NODELAY only with the protocol
+    # asyncio sets TCP_NODELAY only with the protocol
+    opened = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
         opened.setblocking(False)
         await asyncio.get_running_loop().sock_connect(opened, address)

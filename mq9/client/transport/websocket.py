@@ -14,7 +14,8 @@ from websockets.uri import parse_uri
 
 from mq9.client.transport.servers import Server
 
-MESSAGE_BYTES: Final = 64 * 1024  # a longer WebSocket message contains only one frame of NATS, because servers limit them
+# a longer WebSocket message contains only one frame of NATS, because servers limit them
+MESSAGE_BYTES: Final = 64 * 1024
 _DATA: Final = (Opcode.BINARY, Opcode.TEXT, Opcode.CONT)
 _FRAME_LOG: Final = logging.getLogger("mq9.client.websocket")
 _FRAME_LOG.setLevel(logging.WARNING)  # at lower levels, the library logs every frame

@@ -34,7 +34,8 @@ class Callers(AuthenticationBackend):
         """`make_client` creates a client with the credentials of a caller. For None, it uses those of the gateway."""
         self._make_client = make_client
         self._mail_address = mail_address
-        self._remembered: dict[bytes, tuple[float, str]] = {}  # by the hash of the credentials: until when, and who it is
+        # by the hash of the credentials: until when, and who it is
+        self._remembered: dict[bytes, tuple[float, str]] = {}
 
     async def authenticate(self, conn: HTTPConnection) -> tuple[AuthCredentials, SimpleUser] | None:
         """The user of a request; None if the broker needs no credentials. Raises AuthenticationError."""

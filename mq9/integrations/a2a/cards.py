@@ -15,7 +15,8 @@ from mq9.errors import error
 from mq9.integrations.a2a.records import BINDING
 from mq9.protocol.agent_names import owner_token
 
-CARDS: Final = "a2a.cards"  # the latest registration of each agent, for the time when the agent is not registered
+# the latest registration of each agent, for the time when the agent is not registered
+CARDS: Final = "a2a.cards"
 
 RECORDED: Final = ("name", "mailbox", "description", "tags", "agent_card", "protocolBinding")
 

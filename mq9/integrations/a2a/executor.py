@@ -128,7 +128,8 @@ class _Events(EventQueue):
         self._task = known if isinstance(known, Task) else None
         if self._task is not None:
             self._message.context_id = self._task.context_id
-            if self._message not in self._task.history:  # otherwise the agent gets the message again after a failure
+            # otherwise the agent gets the message again after a failure
+            if self._message not in self._task.history:
                 if self._task.status.HasField("message"):
                     self._task.history.append(self._task.status.message)
                     self._task.status.ClearField("message")

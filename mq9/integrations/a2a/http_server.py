@@ -39,7 +39,8 @@ class Connection(H11Protocol):
         is_processing = cycle is not None and not cycle.response_complete
         if self.transport.is_closing():
             return
-        if is_processing or self.timeout_keep_alive_task is not None:  # uvicorn closes idle connections itself
+        # uvicorn closes idle connections itself
+        if is_processing or self.timeout_keep_alive_task is not None:
             self.loop.call_later(A2A_HEADER_TIMEOUT_S, self._check)
         else:
             self.transport.close()
@@ -86,7 +87,7 @@ class HttpServer:
             application, http=Connection, ws="none", lifespan="off", log_level="warning", server_header=False,
             limit_concurrency=self._connections_max, timeout_graceful_shutdown=SHUTDOWN_S,
             ssl_certfile=self._cert, ssl_keyfile=self._key,
-        )  # fmt: skip
+        )
         config.load()
         if self._certificates is not None:
             assert config.ssl is not None

@@ -52,7 +52,8 @@ class Progress(msgspec.Struct):
     after: int  # the receiver has all events up to this one
     failures: int = 0  # of the next notification
     paused_s: float = 0.0  # the sum of the pauses after them
-    question: str = ""  # the id of the question of a subtask that the receiver has as the status of the task
+    # the id of the question of a subtask that the receiver has as the status of the task
+    question: str = ""
 
 
 class Job(msgspec.Struct):

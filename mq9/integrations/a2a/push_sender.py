@@ -74,7 +74,8 @@ class _Sender:
         self._client = client
         self._configs = configs
         self._places = Shares(A2A_PUSH_ACTIVE_MAX)
-        self._calls: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by caller
+        # by caller
+        self._calls: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def run(self) -> None:
         """Process jobs until the task is cancelled."""

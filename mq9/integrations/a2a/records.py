@@ -43,8 +43,10 @@ from mq9.client.data.wire import Payload, message_payload
 from mq9.json_depth import shallow
 from mq9.limits import TASK_EVENT_BYTES_MAX
 
-BINDING: Final = "urn:mq9:a2a:v1"  # names the transport of requests through a mailbox, in the cards of agents
-SHORTENED: Final = {"shortened": True}  # replaces an event that is too large; its reader reads the task instead
+# names the transport of requests through a mailbox, in the cards of agents
+BINDING: Final = "urn:mq9:a2a:v1"
+# replaces an event that is too large; its reader reads the task instead
+SHORTENED: Final = {"shortened": True}
 SESSIONS: Final = "a2a."
 _SENDER: Final = "a2a-message"
 _SENDER_CHARS_MAX: Final = 8 * 1024  # half of the headers that a message can have

@@ -66,10 +66,13 @@ from mq9.protocol.options import is_task_id
 
 log = logging.getLogger("mq9.client")
 
-SHOW_TASK_AFTER_S: Final = 1.0  # an agent that answers without a task does so faster, or its message becomes that of a task
-SESSION_KEEP_S: Final = 7 * 86_400  # longer than a task runs; the copies of messages in the session need disk space
+# an agent that answers without a task does so faster, or its message becomes that of a task
+SHOW_TASK_AFTER_S: Final = 1.0
+# longer than a task runs; the copies of messages in the session need disk space
+SESSION_KEEP_S: Final = 7 * 86_400
 HISTORY_EVENTS_MAX: Final = 100
-_CLOSED_PAUSES_S: Final = (0.01, 0.03, 0.1, 0.3, 1.0)  # between the looks at a question that has just been answered
+# between the looks at a question that has just been answered
+_CLOSED_PAUSES_S: Final = (0.01, 0.03, 0.1, 0.3, 1.0)
 
 # Gets the id of the task when the message is stored, and the generation after which the events of the message come.
 OnSent = Callable[[str, int], Awaitable[None]]
@@ -80,7 +83,8 @@ class _Sent(NamedTuple):
 
     task: Task  # before the agent has processed the request
     after: int  # the latest event in `task`
-    generation: int  # the event of the request, or else the latest one; 0: the client has repeated its request
+    # the event of the request, or else the latest one; 0: the client has repeated its request
+    generation: int
 
     @property
     def is_processed(self) -> bool:
@@ -142,7 +146,8 @@ class RemoteAgent:
             is_task_shown = False
             async for generation, event in self._follow(sent.task.id, Position(sent.after), SHOW_TASK_AFTER_S):
                 if not is_task_shown and isinstance(event, Message):
-                    event.ClearField("task_id")  # the task has ended, so the next message of the client must not name it
+                    # the task has ended, so the next message of the client must not name it
+                    event.ClearField("task_id")
                     yield event
                     return
                 if not is_task_shown:
@@ -255,7 +260,8 @@ class RemoteAgent:
                 raise InvalidParamsError(f"the id of a context has at most {A2A_CONTEXT_BYTES_MAX} bytes")
             options["session"] = session_address(caller, message.context_id)
             await self._client.mailbox_create(options["session"], exist_ok=True, ttl_s=SESSION_KEEP_S)
-        if msg_id := _idempotency_id(message, caller):  # a client that repeats its request gets the same task
+        # a client that repeats its request gets the same task
+        if msg_id := _idempotency_id(message, caller):
             options["msg_id"] = msg_id
         reply = await self._post(request, options, "new")
         if "task" not in reply:

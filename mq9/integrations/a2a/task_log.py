@@ -56,7 +56,8 @@ class NewEvents(NamedTuple):
     """The next events of a task."""
 
     position: Position  # after them
-    events: list[tuple[int, Event]]  # with their generations; the question of a subtask has that of the latest event
+    # with their generations; the question of a subtask has that of the latest event
+    events: list[tuple[int, Event]]
     has_ended: bool  # no more will come
 
 
@@ -100,7 +101,8 @@ def _new_events(task_id: str, after: int, reply: dict[str, Any]) -> tuple[int, l
     """The latest generation that the client knows now, and the events with their generations."""
     found: list[tuple[int, Event]] = []
     for each in reply["events"]:
-        if each["generation"] > after + 1 or each.get("event") == SHORTENED:  # the broker keeps the latest 1000 events
+        # the broker keeps the latest 1000 events
+        if each["generation"] > after + 1 or each.get("event") == SHORTENED:
             latest = reply["generation"]
             return latest, [*found, *((latest, event) for event in as_events(read_task(task_id, reply)))]
         after = each["generation"]

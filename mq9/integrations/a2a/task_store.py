@@ -67,7 +67,7 @@ class MailboxTaskStore(VersionedTaskStore):
     def __init__(
         self, client: CommandClient, mail_address: str, *, owner_resolver: OwnerResolver = resolve_user_scope,
         task_keep_s: int = TASK_KEEP_S,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`mail_address` is the beginning of the addresses of the mailboxes. The store creates them when it needs them."""
         self._mailboxes = _Mailboxes(client, mail_address, owner_resolver)
         self._client = client

@@ -43,16 +43,20 @@ log = logging.getLogger("mq9.celery")
 
 Result = TypeVar("Result")
 
-SHARDS: Final = 16  # all programs must agree: with another number, they do not find the stored results
-TIMEOUT_S: Final = 30.0  # longer than a restart of the broker, so that a worker does not lose a result
+# all programs must agree: with another number, they do not find the stored results
+SHARDS: Final = 16
+# longer than a restart of the broker, so that a worker does not lose a result
+TIMEOUT_S: Final = 30.0
 PLAIN_KEY_CHARS_MAX: Final = 128  # a longer key is stored as its hash
 READS_AT_ONCE: Final = 200
-PUBLISHED_BYTES_MAX: Final = 64 * 1024  # for a larger state, an empty publication tells the program to read it
+# for a larger state, an empty publication tells the program to read it
+PUBLISHED_BYTES_MAX: Final = 64 * 1024
 CHECK_S: Final = 0.5  # how often a program that waits looks whether it must read again
 READ_AGAIN_S: Final = (2.0, 30.0)  # the first interval, and the longest
 RESULTS: Final[MailboxOptions] = {"desc": "Results of Celery"}
 
-_links: Final[dict[tuple[Target, int], Link]] = {}  # one for each process: Celery has a backend for each thread, and closes none
+# one for each process: Celery has a backend for each thread, and closes none
+_links: Final[dict[tuple[Target, int], Link]] = {}
 
 
 class Results:
@@ -84,7 +88,8 @@ class Results:
     async def get(self, key: bytes) -> bytes | None:
         for _ in range(2):
             message = await self.link.find(*self._place(key))
-            with contextlib.suppress(NotFound):  # a new state has replaced a large one during the download
+            # a new state has replaced a large one during the download
+            with contextlib.suppress(NotFound):
                 return None if message is None else (await message.loaded()).payload
         return None
 
@@ -336,7 +341,8 @@ class Backend(BaseKeyValueStoreBackend, AsyncBackendMixin):  # type: ignore[misc
         callback = maybe_signature(request.chord, app=self.app)
         try:
             callback.delay(self._chord_results(request.group, entries))
-        except Exception as failure:  # the result of the callback reports every failure, as with other backends
+        except Exception as failure:
+            # the result of the callback reports every failure, as with other backends
             log.exception("Chord %r raised: %r", request.group, failure)  # noqa: TRY401  # the words of other backends
             reported = failure if isinstance(failure, ChordError) else ChordError(f"Join error: {failure!r}")
             self.chord_error_from_stack(callback, reported)

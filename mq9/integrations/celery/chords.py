@@ -20,7 +20,8 @@ from mq9.errors import NotFound
 from mq9.integrations.celery.link import Link, lifetime_s
 from mq9.integrations.celery.target import digest
 
-KEEP_S_MIN: Final = 30 * 86_400  # the lifetime of a mailbox cannot be extended, so it must be enough for the slowest chord
+# the lifetime of a mailbox cannot be extended, so it must be enough for the slowest chord
+KEEP_S_MIN: Final = 30 * 86_400
 TALLY_AFTER: Final = 16  # entries; to read them costs about as much as to store a tally
 SIZE: Final = "size"
 TALLY: Final = "tally"
@@ -78,7 +79,8 @@ class ChordLog:
         headers = {TASK: digest(task_id)} | ({} if index is None else {INDEX: str(index)})
         msg_id = await self._link.send(self._address, result, self._mailbox, headers=headers)
         size = await self._link.find(self._address, SIZE)
-        if size is None or msg_id < int(size.payload):  # too few entries, so there is no need to read them
+        # too few entries, so there is no need to read them
+        if size is None or msg_id < int(size.payload):
             return None
         entries = _complete(await self._read(int(size.payload)), int(size.payload))
         if not entries or entries[-1].headers[TASK] != headers[TASK]:

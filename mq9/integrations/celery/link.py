@@ -29,7 +29,8 @@ from mq9.errors import Mq9Error, NotFound, UnavailableError, error
 from mq9.integrations.celery.target import Target
 from mq9.limits import FETCH_MESSAGES_MAX, TTL_S_MAX
 
-logging.getLogger("mq9.celery").addFilter(log_in_program)  # for the whole package, which uses one log
+# for the whole package, which uses one log
+logging.getLogger("mq9.celery").addFilter(log_in_program)
 
 Result = TypeVar("Result")
 
@@ -137,7 +138,8 @@ class Link:
         """Run the last work of something that closes, for CLOSE_S at most."""
         if self.is_current:
             call = Call(self._thread.loop, function())
-            if not self._thread.is_current:  # the garbage collector can close something on any thread
+            # the garbage collector can close something on any thread
+            if not self._thread.is_current:
                 with contextlib.suppress(TimeoutError):
                     call.result(CLOSE_S)
 
@@ -194,6 +196,6 @@ class Link:
             while page := await self.client.fetch(
                 address, num_msgs=FETCH_MESSAGES_MAX, max_wait_s=0, tags=tags, deliver="from_id",
                 from_id=(messages[-1].msg_id if messages else after_id) + 1,
-            ):  # fmt: skip
+            ):
                 messages += page
         return messages

@@ -15,7 +15,8 @@ MASK: Final = "**"
 SECRET_OPTIONS: Final = ("token", "password", "credentials", "tls_key", "keyfile", "ssl_keyfile")
 
 _has_scheme: Final = re.compile(r"(?i)mq9s?://").search
-_is_place: Final = re.compile(r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?").fullmatch  # hosts and namespace
+# hosts and namespace
+_is_place: Final = re.compile(r"(?:(?:[\w.-]++|\[[\w:.%]+\])(?::\d{1,5})?+,?)*(?:/[\w-]*)?").fullmatch
 _is_public_option: Final = re.compile(r"(?:\w+_s|priorities|announced_servers|tls_ca|tls_cert|tls_hostname)=[\w./-]*").fullmatch
 _split_urls: Final = re.compile(r";(?=\s*\w+://)").split
 _match_user: Final = re.compile(r"(?!mq9_)[\w.-]+:(?=.)").match
@@ -30,7 +31,8 @@ def _mask_url(url: str) -> str:
     scheme, _, rest = url.partition("://")
     login, _, rest = rest.rpartition("@")
     place, _, query = rest.partition("?")
-    if "?" in login or not _is_place(place):  # the @ can be the end of a password, or in the middle of an option
+    # the @ can be the end of a password, or in the middle of an option
+    if "?" in login or not _is_place(place):
         return f"{scheme}://{MASK}"
     user = _match_user(login)  # a user without a password is a key
     options = "&".join(each if _is_public_option(each) else MASK for each in query.split("&"))
@@ -74,7 +76,8 @@ def mask_settings() -> None:
     module = sys.modules.get("celery.app.utils")
     finder: Any = _AfterImport
     if hasattr(module, "bugreport"):
-        sys.meta_path = [each for each in sys.meta_path if each is not finder]  # a copy, because an import reads the list now
+        # a copy, because an import reads the list now
+        sys.meta_path = [each for each in sys.meta_path if each is not finder]
         for name in ("filter_hidden_settings", "sanitize_url", "maybe_sanitize_url"):
             if hasattr(module, name):  # it depends on the release of Celery
                 setattr(module, name, _with_masked_input(getattr(module, name)))

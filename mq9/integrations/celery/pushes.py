@@ -72,7 +72,8 @@ class Pushes:
     async def _confirm(self) -> None:
         while self._unconfirmed:
             await asyncio.sleep(CONFIRM_S)  # collects more
-            if not self._window.is_open:  # the ids may now belong to another mailbox with this address
+            # the ids may now belong to another mailbox with this address
+            if not self._window.is_open:
                 return
             batch = self._unconfirmed.copy()
             try:
@@ -80,5 +81,6 @@ class Pushes:
             except Mq9Error:
                 for each in batch:
                     self._repeat(*each)
-            if self._window.is_open:  # a broker that has restarted replies too, but may know nothing of these deliveries
+            # a broker that has restarted replies too, but may know nothing of these deliveries
+            if self._window.is_open:
                 del self._unconfirmed[: len(batch)]

@@ -39,12 +39,16 @@ GROUP: Final = "celery"
 BATCH_MAX: Final = 100  # messages of one FETCH
 WAIT_S: Final = 30.0  # of one FETCH
 UNTAKEN_S: Final = 1.0
-LAST_FETCH_S: Final = 0.5  # for the reply to a FETCH that gets the messages of a channel that closes
-FINISHED_KEPT: Final = 10_000  # more than a worker finishes in the time that the broker needs to store a lease
+# for the reply to a FETCH that gets the messages of a channel that closes
+LAST_FETCH_S: Final = 0.5
+# more than a worker finishes in the time that the broker needs to store a lease
+FINISHED_KEPT: Final = 10_000
 
 Envelope = dict[str, Any]  # a message as kombu has it
-Mailboxes = Callable[[], dict[str, MailboxOptions]]  # the present mailboxes of a queue, and how to create them
-Identity = tuple[str, int, int]  # address, id and time: a mailbox that was created again has the same ids
+# the present mailboxes of a queue, and how to create them
+Mailboxes = Callable[[], dict[str, MailboxOptions]]
+# address, id and time: a mailbox that was created again has the same ids
+Identity = tuple[str, int, int]
 
 
 @dataclass(slots=True, eq=False)
@@ -79,7 +83,8 @@ class Reader:
         self._ready: deque[Delivery] = deque()
         self._unacked: dict[str, Delivery] = {}  # by delivery tag
         self._failure: Mq9Error | None = None
-        self._is_wanted = True  # False after the program has left messages in `_ready`, until it asks again
+        # False after the program has left messages in `_ready`, until it asks again
+        self._is_wanted = True
         # Only the background thread uses the rest.
         self._queues: dict[str, Mailboxes] = {}
         self._feeds: dict[str, asyncio.Task[None]] = {}  # by address
@@ -118,7 +123,8 @@ class Reader:
         self._unacked[tag] = delivery
         if no_ack:
             self.settle(tag, "done")
-        elif not self._ready and not 0 < self._prefetch <= BATCH_MAX:  # only then does a FETCH wait for this
+        elif not self._ready and not 0 < self._prefetch <= BATCH_MAX:
+            # only then does a FETCH wait for this
             self._link.soon(self._changed.set)
 
     def settle(self, tag: str, outcome: str) -> None:
@@ -165,7 +171,9 @@ class Reader:
             for delivery in tuple(self._held.values()):
                 self._settle(delivery, "release")
             await self.flush()
-            if self._feeds:  # a FETCH that still waits can get these messages again. Then its feed returns them, and ends
+            # a FETCH that still waits can get these messages again. Then its feed returns them, and
+            # ends
+            if self._feeds:
                 await asyncio.wait(self._feeds.values(), timeout=LAST_FETCH_S)
         self._flush()
         self._keeper.close()
@@ -272,7 +280,7 @@ class Reader:
         return await self._client.fetch(
             address, group_name=GROUP, num_msgs=count, max_wait_s=wait_s, hold=True, fence=True,
             ack_wait_s=self._link.target.lease_s,
-        )  # fmt: skip
+        )
 
     def _offer(self, deliveries: list[Delivery]) -> None:
         for delivery in deliveries:
@@ -358,7 +366,7 @@ class Reader:
                 await self._client.ack(
                     lease.mail_address, GROUP, msg_ids, outcome=outcome, fence=lease.fence,
                     delay_s=0 if outcome == "retry" else None,
-                )  # fmt: skip
+                )
             except UnavailableError:
                 continue  # the call has waited until its deadline
             except Mq9Error as failure:

@@ -45,13 +45,15 @@ from mq9.limits import DELAY_S_MAX, FETCH_MESSAGES_MAX, GROUP_LAG_COUNT_MAX, REC
 log = logging.getLogger("mq9.celery")
 
 DAY_S: Final = 86_400
-LIVE_MESSAGES_MAX: Final = 10_000  # in the memory of a program that does not take them; the oldest are dropped
+# in the memory of a program that does not take them; the oldest are dropped
+LIVE_MESSAGES_MAX: Final = 10_000
 REPLY_QUEUES_KEPT: Final = 10_000
 BINDINGS_FRESH_S: Final = 1.0  # for events; other messages read the bindings each time
 CONTROL: Final = ".pidbox"  # the end of the names of the exchanges for remote control
 TRANSIENT: Final = 1  # a delivery mode of AMQP
 PRIORITY_MAX: Final = 9
-PRIORITIES: Final = (Priority.LOW, Priority.NORMAL, Priority.URGENT, Priority.CRITICAL)  # for 0-2, 3-5, 6-8 and 9
+# for 0-2, 3-5, 6-8 and 9
+PRIORITIES: Final = (Priority.LOW, Priority.NORMAL, Priority.URGENT, Priority.CRITICAL)
 
 STORED: Final[MailboxOptions] = {"retention": "until_acked", "desc": "A queue of Celery"}
 REPLIES: Final[MailboxOptions] = {"retention": "until_acked", "desc": "Replies for a client of Celery", "ttl_s": 2 * DAY_S}
@@ -102,10 +104,12 @@ class Router:
         self._target = link.target
         self._wake = wake
         self._bindings_address = f"{link.target.namespace}.bindings"
-        self._bindings: dict[str, tuple[float, list[Binding]]] = {}  # by exchange, with the time of the request
+        # by exchange, with the time of the request
+        self._bindings: dict[str, tuple[float, list[Binding]]] = {}
         self._declared: set[Binding] = set()  # by this connection
         self._generation = link.client.generation  # of the connection over which they were declared
-        self._former: tuple[float, list[Binding]] = 0, []  # until when those before the last reconnect apply too
+        # until when those before the last reconnect apply too
+        self._former: tuple[float, list[Binding]] = 0, []
         self._keeping: asyncio.Task[None] | None = None
 
     # --- Queues ---------------------------------------------------------------------------------------------------
@@ -163,7 +167,8 @@ class Router:
         if (await self._link.client.mailbox_info(address)).delayed:
             try:
                 return (await mailbox_purge(self._link.client, address, "delayed"))["delayed"]
-            except (Forbidden, RequestError) as failure:  # without the right `manage`, or with a broker of an earlier release
+            except (Forbidden, RequestError) as failure:
+                # without the right `manage`, or with a broker of an earlier release
                 log.warning("mq9: the tasks with an ETA stay in %s: %s", address, failure)
         return 0
 
@@ -192,7 +197,8 @@ class Router:
         try:
             await self._link.send(self._bindings_address, row.encode(), BINDINGS, key=digest(row), tags=tags)
         except Forbidden:
-            if binding.kind != "direct":  # Celery sends to the queues of a direct exchange by their names
+            # Celery sends to the queues of a direct exchange by their names
+            if binding.kind != "direct":
                 raise
         self._declared.add(binding)
 
@@ -308,7 +314,8 @@ class Router:
             bindings = await self._read_bindings(exchange)
         for queue in {binding.queue for binding in bindings if binding.matches(routing_key)}:
             await self._link.send(self._target.name("queue", queue), payload, STORED, **options)
-        if exchange.endswith(CONTROL) or not any(binding.kind == "direct" for binding in bindings):  # it can have live queues
+        # it can have live queues
+        if exchange.endswith(CONTROL) or not any(binding.kind == "direct" for binding in bindings):
             await self._publish_live(self._subject(exchange, digest(routing_key)), payload)
 
     async def _publish_live(self, subject: str, payload: bytes) -> None:
@@ -333,7 +340,8 @@ class Router:
                     raise
             else:
                 return
-        if _UUID.fullmatch(queue) and len(self.replies) < REPLY_QUEUES_KEPT:  # as Celery names them; saves a request next time
+        # as Celery names them; saves a request next time
+        if _UUID.fullmatch(queue) and len(self.replies) < REPLY_QUEUES_KEPT:
             self.replies[queue] = None
         await self._link.send(f"{self._target.name('reply', queue)}.{int(time.time() // DAY_S)}", payload, REPLIES, **options)
 

@@ -86,5 +86,5 @@ def _described(envelope: Envelope, consumer: Any, worker: str) -> dict[str, Any]
         "id": headers.get("id"), "name": headers.get("task"), "type": headers.get("task"), "args": args, "kwargs": kwargs,
         "hostname": worker, "time_start": None, "acknowledged": False, "worker_pid": None,
         "delivery_info": {**properties["delivery_info"], "priority": properties.get("priority"), "redelivered": False},
-    }  # fmt: skip
+    }
     return {"eta": headers.get("eta"), "priority": TIMER_PRIORITY, "request": request}

@@ -22,7 +22,8 @@ from mq9.errors import Mq9Error
 from mq9.limits import ACK_WAIT_MS_MAX
 
 NAMESPACE: Final = "celery"
-NAME_CHARS_MAX: Final = 64  # with the namespace, the kind and a number, an address stays below 128 characters
+# with the namespace, the kind and a number, an address stays below 128 characters
+NAME_CHARS_MAX: Final = 64
 NAMESPACE_CHARS_MAX: Final = 32
 HASH_CHARS: Final = 16
 
@@ -33,7 +34,8 @@ OPTIONS: Final = (*CONNECT_OPTIONS, *DURATIONS, "priorities")
 # The keys of `broker_use_ssl`. For Redis, they begin with `ssl_`.
 SSL_OPTIONS: Final = {"ca_certs": "tls_ca", "certfile": "tls_cert", "keyfile": "tls_key", "server_hostname": "tls_hostname"}
 
-_KEY_TEXT: Final = re.compile(r"\n|--- ?BEGIN|^\s*S[A-Z2-7]{57}|^mq9_[^./]{20,}$")  # PEM, a seed or an API key
+# PEM, a seed or an API key
+_KEY_TEXT: Final = re.compile(r"\n|--- ?BEGIN|^\s*S[A-Z2-7]{57}|^mq9_[^./]{20,}$")
 _WORD: Final = re.compile(r"[a-z0-9]+")
 
 
@@ -133,7 +135,8 @@ def _url_options(login: str, query: str) -> dict[str, str]:
     if "@" in query and any(name not in OPTIONS for name, _ in parse_qsl(query, keep_blank_values=True)):
         raise ImproperlyConfigured("in the password of an mq9 URL, write ? as %3F")
     if unknown := sorted(options.keys() - OPTIONS):
-        name = "**" if options.keys() & {"token", "password"} else unknown[0]  # it can be the rest of a secret with &
+        # it can be the rest of a secret with &
+        name = "**" if options.keys() & {"token", "password"} else unknown[0]
         raise ImproperlyConfigured(f"the mq9 URL has the unknown option {name!r}; the options are {', '.join(OPTIONS)}")
     user, colon, password = login.partition(":")
     if user and colon:

@@ -53,7 +53,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         self._reader = Reader(self._link, self._wake)
         self._by_tag: dict[str, Consumer] = {}
         self._temporary: dict[str, tuple[bool, bool]] = connection.temporary
-        self._live_unacked: dict[str, tuple[str, Envelope]] = {}  # queue and message, by delivery tag
+        # queue and message, by delivery tag
+        self._live_unacked: dict[str, tuple[str, Envelope]] = {}
 
     # --- Queues and bindings --------------------------------------------------------------------------------------
 
@@ -164,7 +165,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         if queue in self._router.live:
             return self._take_live(queue, no_ack=no_ack)
-        self._link.call(self._reader.flush)  # a message that the program has returned can be the next one
+        # a message that the program has returned can be the next one
+        self._link.call(self._reader.flush)
         delivery = self._link.call(self._reader.get, queue, partial(self._router.mailboxes, queue))
         if delivery is None:
             return None
@@ -251,7 +253,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         client.cycle = None  # the mq9 client changes between the servers, so kombu must not
         self.link: Link
         self.router: Router
-        self.temporary: dict[str, tuple[bool, bool]] = {}  # whether each temporary queue is durable, and exclusive
+        # whether each temporary queue is durable, and exclusive
+        self.temporary: dict[str, tuple[bool, bool]] = {}
         self._sockets: tuple[socket.socket, ...] = ()  # for reading, and for writing
         self._is_awake = False
         self._hub: Any = None
@@ -318,7 +321,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
             if not self.verify_connection(connection):
                 raise BrokerUnavailable("mq9: the connection is closed")
             left_s = None if deadline_s is None else max(0, deadline_s - time.monotonic())
-            if self._hub is None and type(self._sockets[0]) is not socket.socket:  # it is from before monkey patching
+            # it is from before monkey patching
+            if self._hub is None and type(self._sockets[0]) is not socket.socket:
                 self._sockets = socket.socket(fileno=self._sockets[0].detach()), self._sockets[1]
             self._sockets[0].settimeout(left_s)
             try:

@@ -43,8 +43,10 @@ _NAME_CHARS_MAX: Final = 60  # of a tool in the name of a row
 
 _current: Final[ContextVar[AgentRun | None]] = ContextVar("agent_run", default=None)
 _scope: Final[ContextVar[str]] = ContextVar("scope", default="")
-_billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")  # by the running model call; the last one counts
-_meters: Final[WeakValueDictionary[int, Meter]] = WeakValueDictionary()  # by the id of the RunningTask, which each keeps alive
+# by the running model call; the last one counts
+_billed: Final[ContextVar[list[Usage]]] = ContextVar("billed")
+# by the id of the RunningTask, which each keeps alive
+_meters: Final[WeakValueDictionary[int, Meter]] = WeakValueDictionary()
 
 ItemsIn = Callable[[Any], list[Any]]  # what the conversation gets for the value of a step
 
@@ -219,7 +221,8 @@ class AgentRun:
         self.conversation = Conversation(task, self.steps, form=form, upgrade=framework.upgrade, if_busy=if_busy)
         self._meter = _meters.setdefault(id(task), Meter(task, self.steps))
         self._tools_with_steps = frozenset(options.get("tools_with_steps", ()))
-        self._numbers: defaultdict[str, set[int]] = defaultdict(set)  # by scope: of the model calls that have not failed
+        # by scope: of the model calls that have not failed
+        self._numbers: defaultdict[str, set[int]] = defaultdict(set)
         self._decisions: dict[str, bool] = {}  # by the name of the question
         self._context: ContextLog | None = None
 
@@ -351,7 +354,7 @@ class AgentRun:
                     "gen_ai.response.model": name,
                     "gen_ai.usage.input_tokens": reply.input_tokens,
                     "gen_ai.usage.output_tokens": reply.output_tokens,
-                })  # fmt: skip
+                })
         finally:
             self._meter.end_call(used := billed[-1])
             if used:
@@ -516,7 +519,8 @@ def tool_name_for(agent: str, prefix: str) -> str:
     """The APIs of models accept only 64 letters, digits and underscores."""
     name = "".join(each if each.isascii() and each.isalnum() else "_" for each in public_address(agent))
     name = f"{prefix}_{name}"
-    if isinstance(agent, Capability) and (name[64:] or selection_of(agent) or not agent.isascii()):  # two could get one name
+    # two could get one name
+    if isinstance(agent, Capability) and (name[64:] or selection_of(agent) or not agent.isascii()):
         return f"{name[:51]}_{_digest(agent, selection_of(agent))}"
     return name[:64]
 

@@ -42,7 +42,8 @@ async def read_earlier(steps: KeyedSteps, message: Message, form: str, *, has_su
     if not steps.is_sealed:  # otherwise only rows for the same caller can be opened
         if header(headers, CONTEXT) is None:
             return Earlier()
-        if not message.context and not message.context_omitted:  # an earlier mailbox may have had the same address
+        # an earlier mailbox may have had the same address
+        if not message.context and not message.context_omitted:
             return Earlier(session)
     try:
         stored = await _latest_history(steps, session, form)

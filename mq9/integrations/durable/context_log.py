@@ -34,7 +34,8 @@ _WRITERS_MAX: Final = 1000
 _PRIVATE: Final = "a tool has changed %s, which this replay lacks: keep the state of a task in attributes without `_`"
 
 Change = list[Any]  # the path of a container, a verb, and its arguments
-_writers: Final[OrderedDict[int, tuple[Any, object]]] = OrderedDict()  # by id: a changed container, and the first run to do so
+# by id: a changed container, and the first run to do so
+_writers: Final[OrderedDict[int, tuple[Any, object]]] = OrderedDict()
 _lock: Final = threading.RLock()
 
 

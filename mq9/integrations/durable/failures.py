@@ -19,7 +19,8 @@ from typing import Final
 from mq9 import RetryLater, TaskFailed
 from mq9.errors import Mq9Error
 
-_REFUSED_STATUSES: Final = (400, 404, 413, 422)  # of HTTP: the request is too long or not valid, or the model does not exist
+# of HTTP: the request is too long or not valid, or the model does not exist
+_REFUSED_STATUSES: Final = (400, 404, 413, 422)
 _RETRY_AFTER_S_MAX: Final = 86_400  # daily quotas are the longest usual ones
 
 

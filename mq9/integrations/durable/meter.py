@@ -18,7 +18,8 @@ class Meter:
         self._steps = steps
         self._link = SessionLink(task.link) if task.id else None
         self._shared = shared_in(task.message.headers)
-        self._earlier = Usage()  # what the task has used besides `_billed`, at least; without the calls of subtasks
+        # what the task has used besides `_billed`, at least; without the calls of subtasks
+        self._earlier = Usage()
         self._billed = Usage()
         self._running_calls = 0
         self._lock = asyncio.Lock()

@@ -25,7 +25,8 @@ class Exchange:
     task: str
     items: list[Any] = field(default_factory=list)
     msg_ids: list[int] = field(default_factory=list)
-    state_ids: list[int] = field(default_factory=list)  # the thread state, if this turn has written it last
+    # the thread state, if this turn has written it last
+    state_ids: list[int] = field(default_factory=list)
 
 
 class Transcript:
@@ -44,7 +45,8 @@ class Transcript:
             task, agent = header(headers, "mq9-of-task") or "", header(headers, "mq9-to")
             if agent is None:  # such as the summary
                 continue
-            if not task and header(headers, "mq9-session") is None and "task" in message.get("tags", ()):  # an event
+            # an event
+            if not task and header(headers, "mq9-session") is None and "task" in message.get("tags", ()):
                 named = json.loads(base64.b64decode(message["payload"]))["task"]
                 task = named if named in exchanges else ""
             if header(headers, "mq9-history") == "plain" and not message.get("key"):

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-NO_RESULT: Final = "The turn ended before this call had a result. The tool may or may not have run."  # for the model
+# for the model
+NO_RESULT: Final = "The turn ended before this call had a result. The tool may or may not have run."
 IMPORTED: Final = "imported"  # the turn with the history of release 0.6
 
 Entry = dict[str, Any]

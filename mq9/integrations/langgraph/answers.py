@@ -36,7 +36,8 @@ def resume_value(interrupt: Interrupt, answer: Any, use: AnswerUse, tools: Colle
         case {"action_requests": list(actions), "review_configs": list(configs)} if not (use.is_condition or use.words):
             return _review(parsed(answer), actions, configs, tools)
         case {"approve": str(), "arguments": _} if use == AnswerUse():
-            return answer if required_consent(answer) else False  # unknown code may compare it with "yes"
+            # unknown code may compare it with "yes"
+            return answer if required_consent(answer) else False
     return use.fit(answer)
 
 
@@ -52,7 +53,8 @@ def question_of(interrupt: Interrupt) -> Any:
             return question
     if not fits(question):
         for call in (each for each in calls if isinstance(each, dict) and "description" in each):
-            call["description"] = shown(call["description"], _DESCRIPTION_CHARS_MAX)  # it repeats the arguments
+            # it repeats the arguments
+            call["description"] = shown(call["description"], _DESCRIPTION_CHARS_MAX)
     return fitted(question, "the approval")
 
 

@@ -18,7 +18,8 @@ AnyGraph = Pregel[Any, Any, Any, Any]
 
 async def find_breakpoints(root: AnyGraph, state: StateSnapshot, path: str = "") -> AsyncIterator[tuple[str, str]]:
     """The id of each checkpoint, with a text such as `before pay`. `path` names the subgraph that has this state."""
-    graphs = {name: each for name, each in root.get_subgraphs(recurse=True) if isinstance(each, Pregel)}  # no remote ones
+    # no remote ones
+    graphs = {name: each for name, each in root.get_subgraphs(recurse=True) if isinstance(each, Pregel)}
     graph = graphs[path] if path else root
     places = [f"before {name}" for name in _named(state.next, graph.interrupt_before_nodes)]
     if graph.interrupt_after_nodes and state.parent_config is not None:
@@ -28,7 +29,8 @@ async def find_breakpoints(root: AnyGraph, state: StateSnapshot, path: str = "")
         yield state.config["configurable"]["checkpoint_id"], " and ".join(places)
     for task in state.tasks:
         inner_path = f"{path}|{task.name}" if path else task.name
-        if inner_path in graphs and isinstance(task.state, dict):  # the configuration of the subgraph
+        # the configuration of the subgraph
+        if inner_path in graphs and isinstance(task.state, dict):
             async for found in find_breakpoints(root, await root.aget_state(task.state), inner_path):
                 yield found
 

@@ -77,7 +77,8 @@ class _Thread:
         self.checkpoints: dict[str, Change] = {}  # by id
         self.values: dict[tuple[str, Any], Encoded | list[Encoded]] = {}  # by channel and version
         self.lists: dict[str, list[Encoded]] = {}  # by channel: the one that was stored last
-        self.writes: dict[str, dict[tuple[str, int], _Write]] = {}  # by id, and then by task and index
+        # by id, and then by task and index
+        self.writes: dict[str, dict[tuple[str, int], _Write]] = {}
 
 
 class TaskSaver(BaseCheckpointSaver[str]):
@@ -158,7 +159,8 @@ class TaskSaver(BaseCheckpointSaver[str]):
             place = _Place(*change["writes"])
             writes = self._thread(place).writes.setdefault(place.id, {})
             for index, channel, value in change["values"]:
-                if index < 0 or (change["task"], index) not in writes:  # only errors, interrupts and answers are replaced
+                # only errors, interrupts and answers are replaced
+                if index < 0 or (change["task"], index) not in writes:
                     writes[change["task"], index] = _Write(change["path"], change["task"], index, channel, value)
         else:
             for key in [key for key in self._threads if key[0] == change["delete"]]:
@@ -166,7 +168,8 @@ class TaskSaver(BaseCheckpointSaver[str]):
 
     def _thread(self, place: _Place) -> _Thread:
         namespace = place.namespace
-        if ":" not in namespace:  # a subagent with `checkpointer=True` keeps its state from one call of its tool to the next
+        # a subagent with `checkpointer=True` keeps its state from one call of its tool to the next
+        if ":" not in namespace:
             namespace = "|".join(each for each in namespace.split("|") if not each.startswith(TASK_PREFIX))
         return self._threads.setdefault((place.thread, namespace), _Thread())
 
@@ -251,7 +254,8 @@ class TaskSaver(BaseCheckpointSaver[str]):
 
     def _encode(self, value: Any) -> Encoded:
         """Each checkpoint has all messages. Comparing one is far cheaper than encoding it, and sees a change in place."""
-        if BaseMessage not in type(value).__mro__:  # `isinstance` and `getattr` would run Python code of Pydantic
+        # `isinstance` and `getattr` would run Python code of Pydantic
+        if BaseMessage not in type(value).__mro__:
             return encode(self.serde, value)
         own, extra = value.__dict__, value.__pydantic_extra__
         if not own.get("id") or own.get("artifact") is not None or (extra and extra.get("artifact") is not None):

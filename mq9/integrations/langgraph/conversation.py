@@ -30,7 +30,8 @@ from mq9.integrations.langgraph.earlier_items import EarlierItems
 
 MESSAGES: Final = "messages"  # the conversation in the state of most graphs
 _PREFACE_ID: Final = "mq9-summary"
-_STATE_LIST_CHARS_MAX: Final = 8000  # a shorter list, such as a plan, outlasts the trimming of the turn that has written it
+# a shorter list, such as a plan, outlasts the trimming of the turn that has written it
+_STATE_LIST_CHARS_MAX: Final = 8000
 _START: Final[CheckpointMetadata] = {"source": "fork", "step": -1, "parents": {}}
 
 Item = dict[str, Any]
@@ -182,7 +183,8 @@ class Thread:
             return
         messages = values.get(MESSAGES) if type(values.get(MESSAGES)) is list else None
         new = (messages or [])[len(self._values.get(MESSAGES, ())) :]
-        if not any(isinstance(each, AIMessage | ToolMessage) for each in new):  # middleware can still redact it
+        # middleware can still redact it
+        if not any(isinstance(each, AIMessage | ToolMessage) for each in new):
             await self._run.conversation.add([item_of(self._serde, each) for each in new], key="prompt")
         await self._keep_tool_use(messages or [])
         forms = {name: _state_form(self._serde, name, value) for name, value in _lasting(graph, values).items()}

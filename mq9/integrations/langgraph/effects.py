@@ -56,7 +56,8 @@ class Effects(BaseCallbackHandler):
     """Those of one run. If a guardrail `holds_text`, it may also redact the results of tools, so pages get them empty."""
 
     run_inline = True
-    ignore_llm = ignore_chat_model = ignore_chain = True  # LangChain would format each prompt for this callback
+    # LangChain would format each prompt for this callback
+    ignore_llm = ignore_chat_model = ignore_chain = True
 
     def __init__(self, run: AgentRun, output: AgentOutput, take_changes: Callable[[], Any], *, holds_text: bool) -> None:
         self._run, self._output, self._take_changes, self._holds_text = run, output, take_changes, holds_text

@@ -20,7 +20,8 @@ _KEEPING_TEXT: Final = (
     "ToolCallLimitMiddleware",
     "_ParentNotifierMiddleware",  # of deepagents
 )
-_LIBRARIES: Final = ("langchain", "langgraph", "langsmith", "deepagents")  # their wrappers pass the text on
+# their wrappers pass the text on
+_LIBRARIES: Final = ("langchain", "langgraph", "langsmith", "deepagents")
 _WRAPPERS: Final = ("wrap_model_call", "awrap_model_call")
 
 
@@ -41,7 +42,8 @@ def _wrappers_in(method: Any) -> list[Callable[..., Any]]:
     if not method.__module__.startswith(_LIBRARIES):
         return [method]
     inner = [each for each in functions_in([method.__func__]) if not (each.__module__ or "").startswith(_LIBRARIES)]
-    return [each for each in inner if len(inspect.signature(each).parameters) == 2]  # a dynamic prompt gets no handler
+    # a dynamic prompt gets no handler
+    return [each for each in inner if len(inspect.signature(each).parameters) == 2]
 
 
 def _sees_response(wrapper: Callable[..., Any]) -> bool:

@@ -112,7 +112,8 @@ class _Call:
         step = asyncio.wrap_future(self._step)
         await asyncio.wait([step, asyncio.wrap_future(self._needs_request)], return_when=asyncio.FIRST_COMPLETED)
         if self._needs_request.done():
-            step.add_done_callback(lambda _: step.cancelled() or step.exception())  # `finish` or the model raises it
+            # `finish` or the model raises it
+            step.add_done_callback(lambda _: step.cancelled() or step.exception())
             return None
         self.is_open = False
         return [ChatGeneration(message=messages_from_dict([each])[0], generation_info=each["info"]) for each in await step]
@@ -126,7 +127,8 @@ class _Call:
         self._seen |= {name: each for name, each in chunk.response_metadata.items() if each}
         is_added = getattr(chunk, "chunk_position", None) == "last" and not chunk.response_metadata
         has_end = not self._seen.keys().isdisjoint(_END_KEYS) or self._seen.get("status") in ("completed", "incomplete")
-        if is_added and "model_provider" in self._seen and not has_end:  # local and fake models report no end
+        # local and fake models report no end
+        if is_added and "model_provider" in self._seen and not has_end:
             raise Truncated
         if self._output is not None:
             self._context.copy().run(_show, chunk, self._output)
@@ -262,7 +264,8 @@ class ModelSteps(BaseCallbackHandler):
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **_: Any) -> None:
         """A node can fail because of a response, for example one that it cannot parse. So its next try gets new ones."""
         node = self._nodes.pop(run_id, None)
-        if is_caused_by_answer(error):  # the caller gets the same question again, which can quote a response
+        # the caller gets the same question again, which can quote a response
+        if is_caused_by_answer(error):
             return
         is_failure = isinstance(error, Exception) and not isinstance(error, GraphBubbleUp | RetryLater | Mq9Error)
         if node in self._with_calls and is_failure and not self.run.failures.is_of_call(error):

@@ -62,10 +62,12 @@ class Questions(BaseCallbackHandler):
     @classmethod
     async def open(cls, run: AgentRun, graph: AnyGraph) -> Self:
         questions = cls(run, graph, msgspec.convert(await run.steps.checkpoints(QUESTION_NOTE), list[_Note]))
-        for question_id, question in run.task.snapshot or []:  # release 0.6 has asked these, without names
+        # release 0.6 has asked these, without names
+        for question_id, question in run.task.snapshot or []:
             rules: AskOptions = {"type": bool} if question_id.startswith(BREAKPOINT) else {}
             answer = questions._answers[question_id, 0] = await run.task.ask(question, **rules)
-            if answer and consent_in(parsed(answer)) is False:  # a condition would take it for a yes, and its use is not stored
+            # a condition would take it for a yes, and its use is not stored
+            if answer and consent_in(parsed(answer)) is False:
                 questions._note(question_id).may_be_stale = True
         return questions
 

@@ -98,5 +98,6 @@ async def asynchronous(saver: BaseCheckpointSaver[Any], config: RunnableConfig) 
 def view_of(saver: BaseCheckpointSaver[Any], **methods: Any) -> BaseCheckpointSaver[Any]:
     """The same checkpointer with other methods."""
     view: BaseCheckpointSaver[Any] = object.__new__(type(type(saver).__name__, (type(saver),), methods))
-    view.__dict__ = saver.__dict__  # a copy would have its own state, such as a connection that it opens later
+    # a copy would have its own state, such as a connection that it opens later
+    view.__dict__ = saver.__dict__
     return view

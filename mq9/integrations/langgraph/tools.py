@@ -87,13 +87,15 @@ async def _invoke(tool: BaseTool, call: Any, config: RunnableConfig | None = Non
         return await run.call_tool(named, outcome, is_step=is_step, scope=node, passing=passing, items=items)
 
     name = f"{TASK_PREFIX}{tool.name} {call_id.encode(errors='replace').hex()}"
-    as_task: Callable[..., Callable[[], Awaitable[Any]]] = task(name=name)  # the types of LangGraph fail for a coroutine function
+    # the types of LangGraph fail for a coroutine function
+    as_task: Callable[..., Callable[[], Awaitable[Any]]] = task(name=name)
     return _result_in(await as_task(own_task)())
 
 
 async def _outcome_of(tool: BaseTool, call: dict[str, Any]) -> dict[str, Any]:
     result = await tool.ainvoke(call, get_config())
-    for message in tool_messages_in(result):  # the graph would add these later, and the conversation would have two versions
+    # the graph would add these later, and the conversation would have two versions
+    for message in tool_messages_in(result):
         message.id = message.id or str(uuid4())
         if message.tool_call_id == call["id"]:
             message.name = message.name or call["name"]

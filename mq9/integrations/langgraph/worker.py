@@ -158,7 +158,8 @@ class _Driver:
             next_input: Any = None  # continues from the checkpoint
             if awaits_input(state):
                 next_input = _first_messages(payload, self.run.conversation.quotation) if _is_message(graph, payload) else payload
-            elif not state.tasks:  # `next` lacks the nodes that have ended after the last checkpoint
+            elif not state.tasks:
+                # `next` lacks the nodes that have ended after the last checkpoint
                 self.run.steps.skip_answers()
                 return state
             else:

@@ -29,7 +29,8 @@ from mq9.integrations.openai_agents.progress import Progress, current_progress
 from mq9.integrations.openai_agents.sandbox import Workspace
 from mq9.integrations.openai_agents.tools import awaited, step_tool, typed_json
 
-_RULES: Final = ("needs_approval", "on_approval", "on_approval_request")  # attributes of tools that can be functions
+# attributes of tools that can be functions
+_RULES: Final = ("needs_approval", "on_approval", "on_approval_request")
 
 
 class Copies:
@@ -37,10 +38,12 @@ class Copies:
 
     def __init__(self, run: AgentRun, start: Agent[Any]) -> None:
         self.run = run
-        self.asking: dict[str, list[ToolCall]] = {}  # by the scope of a subagent: its calls that need an approval
+        # by the scope of a subagent: its calls that need an approval
+        self.asking: dict[str, list[ToolCall]] = {}
         self.subagents: dict[str, Progress] = {}  # by scope; each continues after its approvals
         self._start = start
-        self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}  # by id: the original, which keeps this id, and its copy
+        # by id: the original, which keeps this id, and its copy
+        self._agents: dict[int, tuple[Agent[Any], Agent[Any]]] = {}
         self._tools: dict[int, tuple[Tool, Tool]] = {}  # the same
         self._workspace: Workspace | None = None  # of a sandbox that ends with the run
         self._decided: Counter[str] = Counter()  # by key

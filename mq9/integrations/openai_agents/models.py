@@ -127,7 +127,8 @@ class _StepModel:
                 on_event(event)
         if response is None:
             raise Truncated
-        reply = _reply_with(response.output or items, response.usage, response.id, response.model)  # not all servers repeat items
+        # not all servers repeat items
+        reply = _reply_with(response.output or items, response.usage, response.id, response.model)
         return reply._replace(value=reply.value | {"is_held": True}) if deltas else reply
 
 
@@ -150,7 +151,8 @@ def _reply_with(output: list[Any], usage: Any, response_id: str | None, model: s
 def agent_hand_off(agent: str, description: str) -> Agent[Any]:
     """An element of `handoffs`. The agent of mq9 gets the conversation as a subtask, and its result is the final output."""
     name = tool_name_for(agent, "transfer_to").removeprefix("transfer_to_") if isinstance(agent, Capability) else agent
-    name = str(public_address(name))  # the model and the caller see it, so it must have no owner token
+    # the model and the caller see it, so it must have no owner token
+    name = str(public_address(name))
     return Agent(name=name, handoff_description=description, model=_AgentModel(agent))
 
 

@@ -30,7 +30,8 @@ class Progress:
         self.is_nested = is_nested
         self.unchecked = [each.get_name() for each in (*agent.input_guardrails, *(config.input_guardrails or ()))]
         self._run, self._config, self._output = run, config, output
-        self._open_calls: dict[str, tuple[str, AgentOutput | None]] = {}  # by id: the name of the tool, and its source
+        # by id: the name of the tool, and its source
+        self._open_calls: dict[str, tuple[str, AgentOutput | None]] = {}
         self._held: list[Callable[[], None]] = []
 
     @property

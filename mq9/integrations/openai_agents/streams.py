@@ -34,7 +34,8 @@ async def events_of(model: Model, *args: Any, **keywords: Any) -> AsyncGenerator
             ):
                 yield event
         except APIStatusError as failure:
-            if "stream_options" not in str(failure):  # otherwise this server does not know the field
+            # otherwise this server does not know the field
+            if "stream_options" not in str(failure):
                 raise
         else:
             return

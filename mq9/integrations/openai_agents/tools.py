@@ -92,18 +92,21 @@ async def awaited(result: Any) -> Any:
 def _function_tool(tool: FunctionTool, run: AgentRun) -> FunctionTool:
     """The inner copy has the time limit and the handler of errors, so that their texts for the model are stored too."""
     inner, outer = copy.copy(tool), copy.copy(tool)
-    is_agent = getattr(tool, "_is_agent_tool", False)  # of `as_tool`: the calls of its agent are steps
+    # of `as_tool`: the calls of its agent are steps
+    is_agent = getattr(tool, "_is_agent_tool", False)
     is_step = not (run.has_steps(tool.name) or hasattr(tool, _SUBTASK) or is_agent)
     set_function_tool_failure_error_function(inner, partial(_error_text, tool, is_step=is_step))
 
     async def invoke(context: ToolContext[Any], arguments: str) -> Any:
         call = ToolCall(tool.name, context.tool_call_id, arguments)
-        is_stored = is_step or (is_agent and run.has_tool_result(call))  # as release 0.6 has stored it
+        # as release 0.6 has stored it
+        is_stored = is_step or (is_agent and run.has_tool_result(call))
 
         async def function() -> Any:
             result = await invoke_function_tool(function_tool=inner, context=context, arguments=arguments)
             progress = current_progress.get()
-            is_final = not tool.tool_output_guardrails and not (is_agent and result is None)  # None: the subagent asks
+            # None: the subagent asks
+            is_final = not tool.tool_output_guardrails and not (is_agent and result is None)
             if progress.keeps_results and context.tool_call is not None and is_final:
                 await progress.keep_result(ItemHelpers.tool_call_output_item(context.tool_call, result))
             return _output_of(tool, result) if is_stored else result
@@ -176,7 +179,8 @@ async def _stored(run: AgentRun, call: ToolCall, function: Callable[[], Any], re
         return results.dump_python(await awaited(function()), mode="json")
 
     try:
-        return results.validate_python(await run.call_tool(call, step, replays_errors=True))  # the model gets them as text
+        # the model gets them as text
+        return results.validate_python(await run.call_tool(call, step, replays_errors=True))
     except Refused:
         return REFUSAL
 
@@ -197,7 +201,8 @@ class _StepEditor:
         self._tool, self._run = tool, run
 
     async def _apply(self, operation: Any) -> Any:
-        asked = ToolCall(self._tool.name, operation.call_id or "", "")  # one approval covers all operations of a call
+        # one approval covers all operations of a call
+        asked = ToolCall(self._tool.name, operation.call_id or "", "")
         if await self._run.was_refused(asked):
             return REFUSAL
         call = asked._replace(arguments=f"{operation.type} {operation.path}")

@@ -101,7 +101,8 @@ class Durability(BaseDurabilityCapability[Any]):
 
     def __init__(self, *added: Any) -> None:
         super().__init__(name="agent")
-        self.declared: list[AbstractCapability[Any]] = []  # all capabilities, before `for_run` copies some
+        # all capabilities, before `for_run` copies some
+        self.declared: list[AbstractCapability[Any]] = []
         self._added = [each for each in added if isinstance(each, AbstractCapability)]
 
     @property
@@ -185,7 +186,8 @@ class Durability(BaseDurabilityCapability[Any]):
     async def _outcome_of(self, ctx: RunContext[Any], body: Body) -> Outcome:
         before = copy.deepcopy(ctx.usage)
         with durable_unit_scope(), self._tool_run_context_scope(ctx) as own:
-            own.usage = copy.deepcopy(before)  # parallel tools must not count each other's subagents
+            # parallel tools must not count each other's subagents
+            own.usage = copy.deepcopy(before)
             controls = Controls(ctx, own)
             outcome = outcome_of(await record_tool_call_result(body(own))) | controls.recorded
         return outcome if own.usage == before else outcome | {"usage": JSON_CODEC.dump(RunUsage, own.usage - before)}

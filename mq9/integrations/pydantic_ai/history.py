@@ -29,7 +29,8 @@ def json_of(messages: Sequence[ModelMessage]) -> list[Item]:
 
 def messages_in(value: Any) -> list[ModelMessage]:
     """The inverse of `json_of`."""
-    return ModelMessagesTypeAdapter.validate_json(json.dumps(value))  # only JSON has bytes as base64
+    # only JSON has bytes as base64
+    return ModelMessagesTypeAdapter.validate_json(json.dumps(value))
 
 
 def _compact(fields: Item) -> Item:

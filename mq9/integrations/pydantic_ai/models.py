@@ -33,7 +33,8 @@ from mq9.integrations.durable.agent_run import AgentRun, ModelName, ModelReply, 
 from mq9.integrations.durable.failures import Truncated
 from mq9.integrations.pydantic_ai.history import json_of, messages_in
 
-handles_errors: Final[ContextVar[bool]] = ContextVar("handles_errors", default=False)  # a hook can replace a failed request
+# a hook can replace a failed request
+handles_errors: Final[ContextVar[bool]] = ContextVar("handles_errors", default=False)
 _SIDE_CALL: Final = ToolCall("", "hook", "")
 
 

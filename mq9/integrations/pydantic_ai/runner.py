@@ -44,7 +44,8 @@ _FINAL: Final = (
     exceptions.UserError,
 )
 _FRAMEWORK: Final = Framework("pydantic-ai", _FINAL, upgrade=upgrade)
-_NO_SYSTEM_PROMPT: Final = "no system prompt"  # the state of a conversation whose hooks have removed it
+# the state of a conversation whose hooks have removed it
+_NO_SYSTEM_PROMPT: Final = "no system prompt"
 _TEXT_HOOKS: Final = (*OUTPUT_HOOKS, "after_model_request", "wrap_model_request")
 
 
@@ -66,7 +67,8 @@ def agent_worker(agent: AbstractAgent[Any, Any], **options: Any) -> Callable[[An
 async def run_agent(agent: AbstractAgent[Any, Any], prompt: Any, **options: Any) -> AgentRunResult[Any]:
     """`agent.run` inside the function of a worker. It gets all options that are not in `AgentOptions`, such as `deps`."""
     own, others = split_options(options)
-    if not isinstance(own.get("conversation", True), bool):  # Pydantic AI has an option with this name
+    # Pydantic AI has an option with this name
+    if not isinstance(own.get("conversation", True), bool):
         others["conversation"], own["conversation"] = own["conversation"], own["conversation"] is None
     _include_nested_calls()
     others.setdefault("infer_name", False)  # each agent would get the name of the variable below

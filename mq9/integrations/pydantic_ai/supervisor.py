@@ -39,7 +39,8 @@ from mq9.integrations.pydantic_ai.models import handles_errors
 
 OUTPUT_HOOKS: Final = ("before_output_process", "after_output_process", "wrap_output_process")
 _TOOL_HOOKS: Final = ("before_tool_execute", "after_tool_execute", "wrap_tool_execute", "on_tool_execute_error")
-_OWN_MODULES: Final = ("mq9.", "pydantic_ai.")  # their capabilities judge nothing, unless they call the program
+# their capabilities judge nothing, unless they call the program
+_OWN_MODULES: Final = ("mq9.", "pydantic_ai.")
 
 
 def has_hooks(root: AbstractCapability[Any] | None, *names: str) -> bool:
@@ -121,7 +122,8 @@ class Supervisor(AbstractCapability[Any]):
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         try:
             return await handler()
-        except Exception as failure:  # a guardrail can raise anything; the next turn must not pass its prompt to the model
+        except Exception as failure:
+            # a guardrail can raise anything; the next turn must not pass its prompt to the model
             if not (self._has_calls or self.run.failures.is_of_call(failure)):
                 await self.run.conversation.withdraw_refused()
             raise
@@ -146,7 +148,8 @@ class Supervisor(AbstractCapability[Any]):
         """`on_event` would turn the run into a streamed one, which has other rules for fallbacks."""
         if isinstance(event, CustomEvent) and event.ui and self.output is not None:
             value = {"name": event.name, "data": to_jsonable_python(event.to_payload(), fallback=str, bytes_mode="base64")}
-            self._outside_steps.copy().run(self.output.custom, value)  # the framework repeats the events of a stored tool
+            # the framework repeats the events of a stored tool
+            self._outside_steps.copy().run(self.output.custom, value)
 
     # --- Verdicts ---------------------------------------------------------------------------------------------
 

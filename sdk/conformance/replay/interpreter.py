@@ -131,7 +131,8 @@ class Run:
     def _begin(self, node: Node) -> Any:
         task, name, path = self._task, node["name"], node["path"]
 
-        async def work(*_: str) -> Any:  # its closure has no text, which would tell the client more than the input
+        # its closure has no text, which would tell the client more than the input
+        async def work(*_: str) -> Any:
             self._print("key", node["path"], task.step_key)
             await (self._gate.wait() if node["kind"] == "gated" else jitter())
             if node["kind"] in ("flaky", "retried") and random.random() < 0.5:

@@ -21,7 +21,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 import mq9
 
-MAILBOXES: Final = [f"devices.{number}" for number in range(5)]  # each gets messages of all protocols
+# each gets messages of all protocols
+MAILBOXES: Final = [f"devices.{number}" for number in range(5)]
 WAIT_S: Final = 60
 
 

@@ -19,7 +19,8 @@ from tests.support.process import Process
 
 PATHS: Final = ("direct", "haproxy", "nginx", "tls", "tunnel")  # the last two lead through HAProxy
 FAULTS: Final = ("killed", "hung", "cut_off", "new_address", "balancer_restarted")
-NAMES: Final = {"broker1": "b0", "broker2": "b1", "broker3": "b2"}  # those in the shipped configurations
+# those in the shipped configurations
+NAMES: Final = {"broker1": "b0", "broker2": "b1", "broker3": "b2"}
 VICTIM: Final = "b0"
 RESTART_S: Final = 1.0
 

@@ -149,7 +149,7 @@ def test_peer_cannot_leave_its_grants(eu: Site, wire: Wire) -> None:
     assert json.loads(call(wire, Call(0, "TASK.LIST", b"orders.in", b"{}"))[1])["code"] == "FORBIDDEN"
     headers: list[dict[str, Any]] = [
         {"session": "secret"}, {"session": "secret@eu"}, {"session": "chat@asia"}, {"storage": "archive"}, {"task": "abc"},
-    ]  # fmt: skip
+    ]
     letters = [Letter(number, "eve", header_block(**each), b"x", 0) for number, each in enumerate(headers, 1)]
     receipt = store(wire, b"orders.in", *letters, Letter(6, "a\r\nb", b"", b"x", 0), Letter(7, "eve", b"no block", b"x", 0))
     assert (receipt.last, len(receipt.refusals)) == (7, 7)

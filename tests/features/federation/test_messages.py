@@ -110,7 +110,7 @@ def test_refusals_survive_a_lost_receipt(us: Site, make_site: MakeSite) -> None:
     for address, payload, priority in (
         ("orders.in", b"critical", "critical"), ("orders.in", b"x" * 1001, "normal"), ("orders.in", b"good", "normal"),
         ("orders.new", b"early", "normal"), ("secret", b"secret", "normal"), ("nothing", b"nothing", "normal"),
-    ):  # fmt: skip
+    ):
         us.operator.send(f"{address}@eu", payload, priority=priority)
     wire = Wire(us, eu)
     us.loop.advance(2)
@@ -124,7 +124,7 @@ def test_refusals_survive_a_lost_receipt(us: Site, make_site: MakeSite) -> None:
     assert {name: each["mq9-dead-letter-error"].partition(":")[0] for name, each in letters.items()} == {
         "critical": "FORBIDDEN", "xxxxxxxx": "PAYLOAD_TOO_LARGE", "early": "MAILBOX_NOT_FOUND", "secret": "FORBIDDEN",
         "nothing": "FORBIDDEN",
-    }  # fmt: skip
+    }
     assert letters["early"]["mq9-dead-letter-from"] == "orders.new@eu"
 
 

@@ -110,7 +110,8 @@ async def test_outbox_and_marks_after_backup_and_conversion(start_server: MakeSe
             proxy.lose_replies = True
             for box in boxes:
                 await there.mailbox_create(box)
-                await here.command("MSG.SEND", f"{box}@eu", fields={"first": 1})  # without an idempotency id
+                # without an idempotency id
+                await here.command("MSG.SEND", f"{box}@eu", fields={"first": 1})
             await status_when(there, lambda status: status["received"] == len(boxes))
             for box in boxes:
                 await here.send(f"{box}@eu", b"second")

@@ -41,7 +41,8 @@ class Schedule:
         self.eu.create(*BOXES)
         self.lives = [Site("us", "eu", is_cluster=self.rng.random() < 0.7)]
         self.wires: dict[Site, Wire] = {}
-        self.half_open: list[Wire] = []  # the sender has given up, and its last batch may still arrive
+        # the sender has given up, and its last batch may still arrive
+        self.half_open: list[Wire] = []
         self.expected: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
 
@@ -54,7 +55,8 @@ class Schedule:
             self.step(us, f"a {step:02}")
         if self.case != "cuts":
             if self.case != "copy beside":
-                self.finish(us)  # otherwise, the messages in its outbox since the backup are lost with its disk
+                # otherwise, the messages in its outbox since the backup are lost with its disk
+                self.finish(us)
             now_ms = us.clock.wall_ms() + 1000 * SKEW_S.get(self.case, 60)
             self.lives.append(Site("us", "eu", is_cluster=us.cluster is not None, store=backup, now_ms=now_ms))
             for step in range(STEPS):
@@ -122,7 +124,8 @@ class Schedule:
     def result(self) -> Result:
         boxes = [self.eu.payloads(box) for box in BOXES]
         found = Counter(payload for box in boxes for payload in box)
-        letters = [Counter(site.payloads("refused.eu")) for site in self.lives]  # two lives can have the same one
+        # two lives can have the same one
+        letters = [Counter(site.payloads("refused.eu")) for site in self.lives]
         lost = (self.expected - found).total() + len(self.refused.keys() - {name for each in letters for name in each})
         doubled = (found - self.expected).total() + sum((each - self.refused).total() for each in letters)
         orders = [[payload for payload in box if payload[0] == life] for box in boxes for life in "abc"]

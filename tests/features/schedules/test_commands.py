@@ -196,7 +196,8 @@ def test_runs_after_a_restart_without_a_request(tmp_path: Path) -> None:
 
 def test_stop_at_each_step_of_a_round(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     site = Site(tmp_path, sync=False)
-    names = [str(number) for number in range(70)]  # more than one round, and more than one turn of the scans
+    # more than one round, and more than one turn of the scans
+    names = [str(number) for number in range(70)]
     for name in names:
         site.set(name=name, every=10)
     for turns in range(8):
@@ -293,7 +294,7 @@ def test_wrong_requests_name_the_cause(site: Site) -> None:
         ({"every": 5, "name": "a\r\nb: c"}, "control character"), ({"every": 5, "name": "ä" * 65}, "128 bytes"),
         ({"cron": "@daily", "timezone": "CEST"}, "Europe/Berlin"), ({"cron": "0 0 */20 * 1L"}, "never runs"),
         ({"every": 5, "message": {"payload": "!", "encoding": "base64"}}, "base64"),
-    ]  # fmt: skip
+    ]
     headers = {"MQ9-Delay": "5", "mq9-session": "s", "mq9-task": "abc", "mq9-due": "1", "mq9-storage": "memory", "mq9-ttl": "x"}
     causes += [({"every": 5, "message": {"headers": {name: value}}}, name.lower()) for name, value in headers.items()]
     for body, cause in causes:

@@ -44,7 +44,7 @@ def test_share_of_a_mailbox(is_cluster: bool) -> None:
         office.restart()
         assert [office.eve.command("SCHEDULE.SET.box", {"name": name, "every": 60}).get("code") for name in "aba"] == [
             None, "LIMIT_EXCEEDED", None
-        ]  # fmt: skip
+        ]
         good(office.boss.command("SCHEDULE.SET.box", {"every": 60}))
 
 
@@ -90,7 +90,8 @@ def test_pauses_stay_long_and_end_with_the_grant() -> None:
         fill(office, 1, every=1)
         office.grant()
         office.host.advance(3 * SCHEDULE_RETRY_S_MAX)
-        assert office.host.broker.counters.of_extensions["schedule_failures"] == 9  # after 1, 2, 3, 5, 9, 17, 33, 65 and 125 s
+        # after 1, 2, 3, 5, 9, 17, 33, 65 and 125 s
+        assert office.host.broker.counters.of_extensions["schedule_failures"] == 9
         office.grant("eve may send, manage box")
         office.host.advance(0.1)
         assert office.info()["messages"]

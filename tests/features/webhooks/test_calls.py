@@ -197,7 +197,8 @@ def test_function_that_always_crashes(site: Site) -> None:
             worker = site.broker.client()
             assert fetch(worker)
             worker.close()
-    assert calls == 6  # the first one, one after the group has taken the message, and then after 5, 10, 20 and 40 s
+    # the first one, one after the group has taken the message, and then after 5, 10, 20 and 40 s
+    assert calls == 6
 
 
 @pytest.mark.parametrize("way", ["delay", "retry"])

@@ -95,7 +95,7 @@ RESPONSES = {
     "endless header": (OK + b"A: aaaaaa\r\n" * (WEBHOOK_RESPONSE_BYTES_MAX // 10), INVALID),
     "endless interim": (b"HTTP/1.1 102 Processing\r\n\r\n" * (WEBHOOK_RESPONSE_BYTES_MAX // 20), INVALID),
     "other protocol": (b"220 another protocol\r\n", INVALID),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", RESPONSES)

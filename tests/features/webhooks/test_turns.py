@@ -28,7 +28,8 @@ def test_many_are_loaded_called_and_stopped_in_turns() -> None:
         cluster.run()
         cluster.remove_leader(0)
         boss = office.boss
-        removal = boss.publish(f"WEBHOOK.REMOVE.{names[-1]}")  # it runs before this webhook is loaded
+        # it runs before this webhook is loaded
+        removal = boss.publish(f"WEBHOOK.REMOVE.{names[-1]}")
         with office.short_turns():
             cluster.elect(0, office.host.node)
             cluster.advance(1)

@@ -84,7 +84,7 @@ SEEDS = [
         b'.CONSUMER.DURABLE.CREATE.S.D|{"stream_name":"S","config":{"filter_subject":"a.*","durable_name":"D"}}',
         b".CONSUMER.NAMES.S",
     ),
-]  # fmt: skip
+]
 
 
 def check(data: bytes) -> None:

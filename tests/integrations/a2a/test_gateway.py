@@ -188,7 +188,8 @@ async def test_users_reach_only_their_own_tasks(tmp_path: Path, start_server: Ma
                 task["id"]
             ]
             assert (await http.get(f"{url}/tasks", params=wanted, headers=carl)).json()["tasks"] == []
-        for rejected in (None, httpx.BasicAuth("anna", "wrong"), httpx.BasicAuth("ben", "b")):  # ben may not send to the agent
+        # ben may not send to the agent
+        for rejected in (None, httpx.BasicAuth("anna", "wrong"), httpx.BasicAuth("ben", "b")):
             response = await http.get(f"{url}/tasks/{task['id']}", auth=rejected)
             assert (response.status_code, "www-authenticate" in response.headers) == (401, True)
         card = (await http.get(f"{url}/.well-known/agent-card.json")).json()

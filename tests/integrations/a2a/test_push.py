@@ -221,7 +221,7 @@ async def test_configurations_belong_to_their_caller(start_server: MakeServer, r
     grants = [
         "gateway may send, receive >", "gateway may manage a2a.>", "gateway may receive $agents", "anna may send tck",
         "ben may send tck", "old may send >", "old may manage a2a.cards", "old may receive a2a.cards", "old may receive $agents",
-    ]  # fmt: skip
+    ]
     async with mq9.connect(server.url, token="t0ken") as admin, _serve(admin, "tck"):
         await admin.access_set("\n".join([*(line for _, line in keys.values()), *grants]), await admin.access_get())
         with _gateway(server, "tck", tmp_path / "log", MQ9_TOKEN=keys["gateway"][0]) as (url, _):

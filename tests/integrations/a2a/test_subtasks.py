@@ -96,6 +96,7 @@ async def test_subscriber_sees_the_question_that_its_message_answers(agent: Remo
 async def test_task_that_waits_is_working(agent: RemoteAgent, client: mq9.Client, how: str) -> None:
     task = await send(agent, request("", how, is_immediate=True))
     while (await client.task(f"{agent._mail_address}/{task.id}").status()).waiting_code != "sleep":
-        await client.task(f"{agent._mail_address}/{task.id}").reader.get(after=1 << 40, max_wait_ms=100)  # a wait has no event
+        # a wait has no event
+        await client.task(f"{agent._mail_address}/{task.id}").reader.get(after=1 << 40, max_wait_ms=100)
     assert (await agent.get(task.id, None)).status.state == TaskState.TASK_STATE_WORKING
     assert len((await agent.list(ListTasksRequest(status=TaskState.TASK_STATE_WORKING), None)).tasks) == 1

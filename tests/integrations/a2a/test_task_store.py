@@ -121,7 +121,8 @@ async def test_cancellation_at_another_server(client: mq9.Client, address: str) 
         assert isinstance(running, Task)
         cancelled = await second.on_cancel_task(CancelTaskRequest(id=running.id), ANNA)
         assert cancelled.status.state == TaskState.TASK_STATE_CANCELED
-        executor.may_end.set()  # the first server learns of the cancellation when it stores the next event
+        # the first server learns of the cancellation when it stores the next event
+        executor.may_end.set()
         await first.aclose()
         assert await first.on_get_task(GetTaskRequest(id=running.id), ANNA) == cancelled
 

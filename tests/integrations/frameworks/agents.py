@@ -34,7 +34,8 @@ class Order:
     models: str
     helper: str
     connect: dict[str, Any] = field(default_factory=dict)
-    is_changed: bool = False  # a later release of the agent: other instructions, and `send` needs no approval
+    # a later release of the agent: other instructions, and `send` needs no approval
+    is_changed: bool = False
     model_calls: int | None = None
     tools_with_steps: list[str] = field(default_factory=list)
     stream: bool = True
@@ -204,7 +205,8 @@ async def _work(function: Any, order: Order) -> None:
 
 def main() -> None:
     make = globals()[sys.argv[1]]
-    make(Order("", "", "http://127.0.0.1:1", "helper"))  # the imports take seconds, so all workers share them
+    # the imports take seconds, so all workers share them
+    make(Order("", "", "http://127.0.0.1:1", "helper"))
     import_module("openai.resources.chat"), import_module("openai.resources.responses")
     gc.freeze()  # a collection in a worker would copy all pages
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)

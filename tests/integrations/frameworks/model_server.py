@@ -43,12 +43,15 @@ class ModelServer(ThreadingHTTPServer):
         self.calls: list[str] = []
         self.requests: list[dict[str, Any]] = []
         self.spans: list[dict[str, Any]] = []
-        self.outcomes: dict[str, list[Any]] = {}  # by label: the next statuses of HTTP for a model, or replies for a tool
+        # by label: the next statuses of HTTP for a model, or replies for a tool
+        self.outcomes: dict[str, list[Any]] = {}
         self.held: set[str] = set()  # the next request with such a label gets no end
-        self.truncated: set[str] = set()  # the next stream with such a label ends in its middle, without an error
+        # the next stream with such a label ends in its middle, without an error
+        self.truncated: set[str] = set()
         self.error_headers: dict[str, str] = {}
         self.has_equal_ids = False  # as some providers do, each response counts its calls from 0
-        self.call_fields: dict[str, Any] = {}  # that the provider adds to each tool call of the chat API
+        # that the provider adds to each tool call of the chat API
+        self.call_fields: dict[str, Any] = {}
         self.default_plan = plan()  # for a message that is no plan
         self.changed = threading.Condition()
         self.abandoned: list[str] = []  # held requests whose client has gone
@@ -214,16 +217,16 @@ def _response(turn: Turn) -> dict[str, Any]:
         {"type": "function_call", "id": f"fc_{secrets.token_hex(6)}", "call_id": each["id"], "name": each["name"],
          "arguments": each["arguments"], "status": "completed"}
         for each in turn.calls
-    ]  # fmt: skip
+    ]
     usage = {
         "input_tokens": INPUT_TOKENS, "output_tokens": OUTPUT_TOKENS, "total_tokens": INPUT_TOKENS + OUTPUT_TOKENS,
         "input_tokens_details": {"cached_tokens": 0}, "output_tokens_details": {"reasoning_tokens": 0},
-    }  # fmt: skip
+    }
     return {
         "id": f"resp_{secrets.token_hex(6)}", "object": "response", "created_at": _HEAD["created"], "model": _HEAD["model"],
         "status": "completed", "output": [message, *calls], "usage": usage, "parallel_tool_calls": True, "tool_choice": "auto",
         "tools": [],
-    }  # fmt: skip
+    }
 
 
 def _events(turn: Turn) -> Iterator[dict[str, Any]]:

@@ -20,7 +20,8 @@ from tests.support.keys import make_keys
 from tests.support.server import ServerProcess
 from tests.support.tenants import key_of, tenant_lines, user_line, write_document
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120, func_only=True)]  # a fixture builds the client for JavaScript
+# a fixture builds the client for JavaScript
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120, func_only=True)]
 
 
 def usage(calls: int) -> mq9.Usage:

@@ -56,7 +56,8 @@ async def test_message_during_an_approval_gets_the_past(stage: Stage, if_busy: s
     stage.start(if_busy=if_busy)
     talk = {"session": await stage.client.mailbox_create(ttl_s=600), "context": 1024}
     stage.models.outcomes["search a"] = ["found " * 50_000]
-    stage.models.call_fields = {"extra_content": {"google": {"thought_signature": "signed"}}}  # the SDK copies it to the result
+    # the SDK copies it to the result
+    stage.models.call_fields = {"extra_content": {"google": {"thought_signature": "signed"}}}
     first = await stage.submit(plan([("search", "a")], [("send", {"text": "x" * 20_000 + "/etc"})]), **talk)
     question = await next_question(first)
     assert question.value["arguments"]["text"].endswith("/etc")

@@ -17,7 +17,8 @@ from tests.support.keys import make_keys
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True)]
 
 
-@pytest.mark.parametrize("framework", ["pydantic_ai", "ai_sdk"], indirect=True)  # the adapters for Python share this code
+# the adapters for Python share this code
+@pytest.mark.parametrize("framework", ["pydantic_ai", "ai_sdk"], indirect=True)
 async def test_history_outlives_the_steps(framework: str, models: ModelServer, templates: Any, tmp_path: Path) -> None:
     keys = {name: str(value) for name, value in make_keys(tmp_path).options("planner").items()}
     with MemoryServer(max_mailbox_bytes=MAILBOX_BYTES) as server:

@@ -46,7 +46,8 @@ def folder(page: str, tmp_path: Path) -> Path:
 def test_program_of_the_page(page: str, folder: Path, server: ServerProcess, models: ModelServer) -> None:
     models.default_plan = plan([("refund", {"order": 7})])
     (program,) = programs(f"docs/connect/{page}.md")
-    program.text = re.sub(r"gpt-[\w.-]+", "small", program.text)  # a framework warns when a model gets old
+    # a framework warns when a model gets old
+    program.text = re.sub(r"gpt-[\w.-]+", "small", program.text)
     check_output(program, run(program, server, folder))
     assert models.calls == ["model 0", "model 1"]
 

@@ -40,7 +40,8 @@ class Model(agents.Model):
         return agents.ModelResponse(output=output, usage=agents.Usage(), response_id=None)
 
     def stream_response(self, *_: Any, **__: Any) -> Any:
-        raise NotImplementedError  # a model without streams: the adapter must then call `get_response`
+        # a model without streams: the adapter must then call `get_response`
+        raise NotImplementedError
 
 
 async def output_of(agent: Agent[Any]) -> Any:

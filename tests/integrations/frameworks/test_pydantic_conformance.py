@@ -50,7 +50,8 @@ class Engine:
 
 
 class TestDurability(DurableEngineSuite):
-    cases: ClassVar = {name: calls for name, calls in CALLS.items() if name != "MCP"}  # it needs the package fastmcp
+    # it needs the package fastmcp
+    cases: ClassVar = {name: calls for name, calls in CALLS.items() if name != "MCP"}
 
     @pytest.fixture
     async def engine(self, shared_server: ServerProcess) -> AsyncIterator[Engine]:

@@ -13,7 +13,8 @@ from tests.integrations.frameworks.model_server import ModelServer, Turn
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120, func_only=True)]
 
-TURNS, PROMPT_BYTES, ANSWER_BYTES = 3, 200, 12_000  # the answer is long, so each further copy of it would exceed a bound
+# the answer is long, so each further copy of it would exceed a bound
+TURNS, PROMPT_BYTES, ANSWER_BYTES = 3, 200, 12_000
 TASKS_MAX = 1.15  # times the text; one packed copy of such a text takes 0.55
 
 

@@ -202,11 +202,11 @@ class Run:
 CORE = (
     Run.connect, Run.pubsub, Run.wildcards, Run.queue, Run.request, Run.no_responders, Run.headers, Run.unsub_max, Run.large,
     Run.drain,
-)  # fmt: skip
+)
 MQ9 = (
     Run.create, Run.send, Run.fetch, Run.stream, Run.ack, Run.query, Run.delete, Run.register, Run.report, Run.discover,
     Run.unregister,
-)  # fmt: skip
+)
 
 
 async def reconnect(url: str) -> None:

@@ -63,6 +63,8 @@ class S3Machine(ArchiveMachine):
 
 
 TestArchive = pytest.mark.slow(ArchiveMachine.TestCase)
-TestArchive.settings = settings(stateful_step_count=40, max_examples=50)  # the model of test_model.py with other storage
+# the model of test_model.py with other storage
+TestArchive.settings = settings(stateful_step_count=40, max_examples=50)
 TestS3 = pytest.mark.slow(pytest.mark.usefixtures("s3_environment")(S3Machine.TestCase))
-TestS3.settings = settings(stateful_step_count=60, max_examples=10)  # each broker creates a client for S3, which takes 0.3 s
+# each broker creates a client for S3, which takes 0.3 s
+TestS3.settings = settings(stateful_step_count=60, max_examples=10)

@@ -115,7 +115,8 @@ def test_one_user_cannot_take_all_room_for_waiting_messages(broker: InProcessBro
     replies = [eve.publish("MSG.SEND.out", b"x", header_block(session="talk", context=1024)) for _ in range(30)]
     assert eve.decode(replies[-1])["code"] == "LIMIT_EXCEEDED"
     assert bob.send("out", b"y", session="in", context=1024)["error"] == ""
-    assert bob.send("out", b"y", session="talk")["error"] == ""  # it does not wait behind those of eve
+    # it does not wait behind those of eve
+    assert bob.send("out", b"y", session="talk")["error"] == ""
     eve.close()
     hold.set()
     broker.loop.run_until(lambda: not histories_of(broker).waiting.used)

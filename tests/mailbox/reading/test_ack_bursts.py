@@ -82,7 +82,7 @@ def random_run(random: Random) -> list[dict[str, Any]]:
     kinds: list[dict[str, Any]] = [
         {"mode": "single"}, {}, {"mode": "cumulative"}, {"fence": fence}, {"fence": fence, "mail_address": "ignored"},
         {"fence": fence, "outcome": "release"}, {"nack": True}, {"outcome": "dead"}, {"mode": "none"}, {"group_name": "other"},
-    ]  # fmt: skip
+    ]
     kind, other = random.choice(kinds[:4] + kinds[3:4]), random.choice(kinds)
     near = range(max(1, fence - 4), fence + 4)
     msg_ids = list(lease) if random.random() < 0.3 else random.choices(near, k=random.randrange(2, 10))

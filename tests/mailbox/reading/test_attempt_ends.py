@@ -184,7 +184,8 @@ def test_an_attempt_can_begin_during_the_replacement(box: Box, crashes: bool) ->
     box.client.send("box", b"old", key="k", fair_key="a")
     worker = Worker(box.broker, 2)
     assert worker.ids() == [1]
-    box.broker.broker.on_command(worker.client, worker.subjects[1], b"", b"", b"")  # the loop does not run yet
+    # the loop does not run yet
+    box.broker.broker.on_command(worker.client, worker.subjects[1], b"", b"", b"")
     box.client.send("box", b"new", key="k", fair_key="a")
     assert worker.ids() == [2]
     if crashes:

@@ -19,7 +19,7 @@ from tests.mailbox.writing.test_large_objects import File
 LEASE_S = 20
 TABLES = (
     Table.MESSAGE, Table.KEY, Table.DELIVERY, Table.OBJECT, Table.FAIR_KEY, Table.TASK, Table.TASK_GROUP,
-)  # fmt: skip
+)
 _PUSHED = re.compile(rb"mq9-msg-id: (\d+)\r\n.*mq9-fence: ([0-9a-f]+)", re.DOTALL)
 
 
@@ -71,7 +71,7 @@ class Model:
     def send(self) -> None:
         choices: dict[str, list[Any]] = {
             "fair_key": ["a", "b"], "priority": ["urgent"], "ttl": [4], "attempt_timeout": [5], "delay": [1],
-        }  # fmt: skip
+        }
         options = {name: self.random.choice(values) for name, values in choices.items() if self.random.random() < len(values) / 5}
         options |= self.random.choice([{}, {"key": "k"}, {"key": "k"}, {"key": "l"}, {"task": "new"}])
         if "task" in options and self.members < 5 and self.random.random() < 0.5:
@@ -182,7 +182,7 @@ class Model:
         weights = {
             self.send: 12, self.fetch: 6, self.report: 6, self.report_all: 1, self.answer: 3, self.cancel: 1, self.delete: 0.5,
             self.advance: 3, self.open_window: 0.5, self.remove_group: 0.2, self.restart: 0.7,
-        }  # fmt: skip
+        }
         for action in self.random.choices(list(weights), list(weights.values()), k=steps):
             action()
             self.read_window()

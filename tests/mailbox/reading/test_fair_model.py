@@ -109,7 +109,8 @@ class Turns:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.passed: dict[tuple[str, str], set[str]] = {}  # by priority and waiting key: the keys that were served meanwhile
+        # by priority and waiting key: the keys that were served meanwhile
+        self.passed: dict[tuple[str, str], set[str]] = {}
 
     def fetch(self, count: int) -> None:
         world, waiting = self.world, self.world.waiting

@@ -279,7 +279,7 @@ class RandomSteps:
     weights: ClassVar = {
         "send": 9, "send_run": 2, "ack": 12, "nack": 2, "open": 1, "close": 1, "unsubscribe": 0.5, "wait": 1, "fetch": 1,
         "restart": 0.4,
-    }  # fmt: skip
+    }
 
     def __init__(self, broker: InProcessBroker, seed: int) -> None:
         self.broker = broker

@@ -57,7 +57,8 @@ class Traffic:
     def __init__(self, client: InProcessClient, seed: int) -> None:
         self.rng = random.Random(seed)
         self.client = client
-        self.boxes: dict[str, set[int]] = {f"box{number}": set() for number in range(4)}  # ids of the messages
+        # ids of the messages
+        self.boxes: dict[str, set[int]] = {f"box{number}": set() for number in range(4)}
         self.acked: dict[tuple[str, str], set[int]] = {}
         for box in self.boxes:
             client.command("MAILBOX.CREATE", {"name": box, "public": True})

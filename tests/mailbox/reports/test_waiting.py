@@ -110,7 +110,8 @@ def test_dead_letter_without_a_grant_is_a_reason(scene: Scene) -> None:
     task = send(create(scene.client(), max_deliver=1, dead_letter="letters"))["task"]
     scene.grant("eve may send box")
     boss = scene.client("boss")
-    update(boss, fetch(boss)[0], state="input-required")  # a task that has not asked would end at once
+    # a task that has not asked would end at once
+    update(boss, fetch(boss)[0], state="input-required")
     send(boss, task=task)
     fail(boss, fetch(boss)[0])
     assert "eve may not" in why(boss, task)["text"]

@@ -61,7 +61,8 @@ def finish_round(reporter: LagReporter, served: Collection[int]) -> Backlog:
 def assert_right(broker: InProcessBroker, served: Collection[int] = range(SLOTS)) -> Backlog:
     """Compare the reporter of the broker with a new one, which reads all rows."""
     reporters = broker.broker.lag_reporter, LagReporter(broker.broker.store, broker.clock, broker.broker.cluster.partitions)
-    for _ in range(3):  # for the changes, for the unread mailboxes among them, and for the report with these
+    # for the changes, for the unread mailboxes among them, and for the report with these
+    for _ in range(3):
         broker.clock.advance(ROUND_S)
         for each in reporters:
             each._unread._next_round_s = 0.0  # in a minute, all mailboxes would be read again

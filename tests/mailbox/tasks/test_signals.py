@@ -47,7 +47,8 @@ def test_early_signal_is_kept_and_a_repeated_one_counts_once(desk: Desk) -> None
 def test_only_a_signal_with_its_name_continues_a_waiting_task(desk: Desk) -> None:
     run = desk.start()
     good(desk.signal(run, "other"))
-    assert good(desk.park(run, signals=["paid"]))["state"] == "submitted"  # the worker has not read the first signal
+    # the worker has not read the first signal
+    assert good(desk.park(run, signals=["paid"]))["state"] == "submitted"
     desk.park_for(desk.take(), 60, signals=["paid", "stop"], signals_after=1)
     good(desk.signal(run, "other"))
     waiting = desk.status(run, why=True)["waiting"]

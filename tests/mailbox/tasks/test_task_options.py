@@ -17,7 +17,7 @@ from tests.mailbox.unreliable import Cluster
 OPTIONS = {
     "priority": "urgent", "tags": "a,b", "fair_key": "acme", "attempt_timeout": "4", "max_deliver": "2", "retry_delay": "50",
     "storage": "archive", "session": "talk",
-}  # fmt: skip
+}
 HEADERS = {"mq9-" + name.replace("_", "-"): value for name, value in OPTIONS.items()}
 
 

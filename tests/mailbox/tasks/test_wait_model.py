@@ -31,7 +31,8 @@ class Model:
         self.runs: list[Reply] = []
         self.inputs: dict[Key, str] = {}
         self.nodes: dict[Key, list[str]] = defaultdict(list)
-        self.confirmed: dict[tuple[Key, str], list[str]] = defaultdict(list)  # the names of its steps, and of its signals
+        # the names of its steps, and of its signals
+        self.confirmed: dict[tuple[Key, str], list[str]] = defaultdict(list)
         self.dropping: set[Key] = set()  # these tasks may have lost their steps in a retry
         self.open: list[tuple[bytes, Callable[[Reply], object]]] = []
         self.count = 0
@@ -84,7 +85,7 @@ class Model:
             {"wait": {"children": self.nodes[key]} if self.nodes[key] else sleep},
             {"wait": sleep | signals, "state": "input-required", "event": "why?"},
             {"state": rng.choice(["completed", "failed"])},
-        ])  # fmt: skip
+        ])
 
     def fetch(self, box: str, count: int) -> None:
         config = {"num_msgs": count, "max_wait_ms": 0, "hold": True, "fence": True, "ack_wait_ms": 20_000}

@@ -71,7 +71,7 @@ def test_run_to_many_mailboxes_is_like_single_messages(tmp_path: Path) -> None:
         ("two", header_block(msg_id="a2"), b"5"), ("full", b"", b"6"), ("full", b"", b"x" * 900), ("full", b"", b"y" * 200),
         ("one", b"", b"7"), ("own~wrong", b"", b"8"), ("own", b"", b"9"), ("two", b"", b"10"),
         ("later", header_block(delay=5), b"11"), ("one", b"", b"12"),
-    ]  # fmt: skip
+    ]
     found = []
     for together in (False, True):
         broker = InProcessBroker(tmp_path / str(together), audit_retention_s=3600, max_mailbox_bytes=1000, embedding="none")

@@ -66,7 +66,8 @@ def test_mailboxes_share_rows(broker: InProcessBroker) -> None:
     assert _rows(broker) == 4
     for _ in range(2):
         assert all(reply.get("duplicate") for reply in broker.client().send_mixed(sends))
-        assert _is_new(broker.client(), "client0001", boxes[0])  # this id was sent to another mailbox
+        # this id was sent to another mailbox
+        assert _is_new(broker.client(), "client0001", boxes[0])
         broker.restart()
         sends[0] = sends[16]
         broker.client().command("MAILBOX.CREATE", {"name": "again"})

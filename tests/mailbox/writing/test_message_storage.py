@@ -56,7 +56,8 @@ def test_signal_with_options(broker: ArchivingBroker) -> None:
     assert _send(client, b"a", "Memory", msg_id="once") == {**first, "duplicate": True}
     assert _send(client, b"later", "memory", delay="5")["msg_id"] == -1
     client.publish("MSG.SEND.box", b"b", _header("memory", msg_id="twice"))
-    again = client.publish("MSG.SEND.box", b"b", _header("memory", msg_id="twice"))  # waits for the first one
+    # waits for the first one
+    again = client.publish("MSG.SEND.box", b"b", _header("memory", msg_id="twice"))
     assert len(client.received) == 1
     broker.loop.run()
     assert client.decode(again)["duplicate"] is True

@@ -22,7 +22,7 @@ GRANTS = "anyone may manage, send >\nanyone never send closed\nanyone never send
 BOXES: dict[str, dict[str, Any]] = {
     **{f"box{number}": {} for number in range(12)},
     "closed": {}, "small": {}, "own" + TOKEN: {}, "brief": {"ttl": 20}, "memory": {"storage": "memory"},
-}  # fmt: skip
+}
 OTHERS = ("unknown", "own", "own~wrong-token-of-a-stranger", "box0" + TOKEN, "$js.stream", "$mqtt.queue")
 TRACE = b"traceparent: 00-%032x-%016x-00\r\n" % (1, 1)
 LIMITS: dict[str, Any] = {"max_mailbox_messages": 70, "max_mailbox_bytes": 40_000, "dedup_window_s": 15}
@@ -61,7 +61,8 @@ def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) 
     for step in range(80):
         run = random_run(rng, 16 * step)
         replies = client.send_mixed(run) if is_together else [client.send_mixed([message])[0] for message in run]
-        found += [reply | {"error": ""} for reply in replies]  # a full mailbox can name either of its limits
+        # a full mailbox can name either of its limits
+        found += [reply | {"error": ""} for reply in replies]
         broker.advance(rng.choice((0, 0.001, 1)))
     found += [store.scan(table, b"", b"\xff" * 9, 1 << 30) for table in TABLES]
     (cluster or broker).close()
@@ -69,7 +70,8 @@ def results(seed: int, store: Store, brokers: str, *, is_together: bool = True) 
 
 
 @pytest.mark.parametrize(
-    ("seed", "brokers"),  # without names: a single server; with one: its partitions. An odd seed has access control
+    # without names: a single server; with one: its partitions. An odd seed has access control
+    ("seed", "brokers"),
     [(2, ""), (1, "abc"), *[pytest.param(*each, marks=pytest.mark.slow) for each in ((1, ""), (1, "a"), (2, "a"), (2, "abc"))]],
 )
 def test_all_ways_have_the_same_results(seed: int, brokers: str, tmp_path: Path) -> None:

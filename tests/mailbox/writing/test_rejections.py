@@ -68,7 +68,8 @@ def test_replies_are_those_of_single_messages(tmp_path: Path, mailbox: str, code
     one_by_one, client = _client(tmp_path / "one", access)
     expected: list[dict[str, Any]] = [reply for message in MESSAGES for reply in client.send_run(mailbox, [message])]
     for reply in (*replies, *expected):
-        reply["error"] = bool(reply["error"])  # the text names one of the limits, and a large message can exceed both
+        # the text names one of the limits, and a large message can exceed both
+        reply["error"] = bool(reply["error"])
     assert replies == expected
     assert {reply.get("code") for reply in replies} <= codes
     for broker in (together, one_by_one):

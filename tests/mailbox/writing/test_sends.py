@@ -50,7 +50,8 @@ def test_outputs_are_stored_with_the_acknowledgement(broker: InProcessBroker) ->
     ]
     request = header_block(msg_id="r1")
     assert ack(client, message, request, sends=sends) == {"error": ""}
-    assert ack(client, message, request, sends=sends) == {"error": ""}  # the client did not get the first reply
+    # the client did not get the first reply
+    assert ack(client, message, request, sends=sends) == {"error": ""}
     assert ack(client, message, sends=sends)["code"] == "DELIVERY_LOST"
     first, second = stored(client, "out")
     assert (first["payload"], first["priority"], first["headers"]["Trace"]) == ("one", "urgent", "7")
@@ -173,7 +174,8 @@ def test_next_agent_gets_a_task_that_is_not_started(broker: InProcessBroker, is_
     else:
         broker.advance(6)
     status = f"TASK.GET.{sent['mail_address']}.{sent['task']}"
-    broker.loop.run_until(lambda: "moved_to" in client.command(status))  # the thread of the registry confirms the next agent
+    # the thread of the registry confirms the next agent
+    broker.loop.run_until(lambda: "moved_to" in client.command(status))
     moved = client.command(status)
     assert (moved["state"], moved["moved_to"]) == ("rejected", boxes[0])
     message = fetch(client, boxes[0])

@@ -17,7 +17,8 @@ from tests.mixed.verdict import Verdict
 
 STREAM: Final = {"duplicate_window": 86_400}  # settings of all streams
 
-Send = Callable[[int, str], Awaitable[Any]]  # gets the number of an operation, and its idempotency id
+# gets the number of an operation, and its idempotency id
+Send = Callable[[int, str], Awaitable[Any]]
 
 
 @dataclass

@@ -38,7 +38,8 @@ class Attempts:
     sent: set[Attempt] = field(default_factory=set)
     confirmed: dict[Attempt, float] = field(default_factory=dict)
     refused: set[Attempt] = field(default_factory=set)
-    undone: set[Attempt] = field(default_factory=set)  # perhaps, by a restore. The peer keeps their outputs
+    # perhaps, by a restore. The peer keeps their outputs
+    undone: set[Attempt] = field(default_factory=set)
 
     def check(self, verdict: Verdict, inputs: list[int], outputs: dict[str, list[Attempt]]) -> None:
         """Each mailbox has one output for each input, and all outputs of an input are of one ACK."""
@@ -138,7 +139,8 @@ class Transfers(Workload):
 
     async def check(self, verdict: Verdict) -> None:
         found = {address: await self.numbers_in(address) for address in (self._session, self._dead)}
-        stored = sorted(set(self._sent).union(*found.values()))  # a SEND without a reply has both consequences, or none
+        # a SEND without a reply has both consequences, or none
+        stored = sorted(set(self._sent).union(*found.values()))
         for address, numbers in found.items():
             verdict.once(address, stored, numbers)
 

@@ -101,7 +101,7 @@ class Kafka(Workload):
         options: dict[str, Any] = {
             "bootstrap.servers": brokers, "enable.idempotence": True, "message.timeout.ms": 0, "socket.timeout.ms": 10_000,
             "reconnect.backoff.max.ms": 1000, "logger": logging.getLogger("librdkafka"),
-        }  # fmt: skip
+        }
         producer = confluent_kafka.Producer(options)
         try:
             async for _ in self.turns(0.4):  # during a fault, several batches are on their way

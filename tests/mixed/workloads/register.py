@@ -36,7 +36,8 @@ class Operation:
     begin_s: float
     end_s: float = math.inf
     value: str = ""
-    revision: int | None = None  # that it has read or written; 0: there is no such key. None: no reply, or a refusal
+    # that it has read or written; 0: there is no such key. None: no reply, or a refusal
+    revision: int | None = None
     expected: int | None = None  # None: a read
 
     @property

@@ -237,7 +237,8 @@ class FairKeys(Workload):
         super().__init__(context)
         self._input = self.named("fair")
         self._sent = self.ledger("fair key send")
-        self._calls: list[list[Call]] = []  # a new list begins after a restore, which repeats messages
+        # a new list begins after a restore, which repeats messages
+        self._calls: list[list[Call]] = []
 
     async def prepare(self) -> None:
         await self.create(self._input, key_limit=0 if self.context.is_sabotaged else 1)

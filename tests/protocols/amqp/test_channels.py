@@ -70,7 +70,8 @@ def test_consumers_share_the_prefetch_of_the_channel(amqp: Port, product: str) -
     if isinstance(amqp.scene.host, ClusterBroker):  # one queue answers faster
         cluster_of(amqp).move(cluster_of(amqp).slot("one"), "a")
     assert bodies(program.send(Basic.Qos(0, 1, is_global), Basic.Consume(0, "one"), Basic.Consume(0, "two"))) == [b"1"]
-    assert [program.call(Basic.Ack(tag)).body for tag in range(1, 9)].count(b"2") in range(2, 7)  # none starves
+    # none starves
+    assert [program.call(Basic.Ack(tag)).body for tag in range(1, 9)].count(b"2") in range(2, 7)
     assert len(bodies(program.send(Basic.Qos(0, 3, is_global)))) == 2
 
 

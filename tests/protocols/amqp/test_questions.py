@@ -82,6 +82,7 @@ def test_answer_needs_the_grant_for_the_mailbox_of_the_task(amqp: Port) -> None:
     amqp.advance(1)
     reply_to = boss.take()[0].properties.reply_to
     assert amqp(EVE_KEY).call(*publication(reply_to, b"true")).reply_code == 403
-    amqp(EVE_KEY).send(*publication("other", reply_to=reply_to))  # a consumer would answer in her place
+    # a consumer would answer in her place
+    amqp(EVE_KEY).send(*publication("other", reply_to=reply_to))
     assert boss.call(Basic.Get(0, "other", no_ack=True)).properties.reply_to is None
     assert not family.answers()

@@ -23,18 +23,18 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 HEADERS = {
     "text": "größe", "spaces": " a ", "lines": "a\r\nmq9-from: x", "odd name": "", "amqp-type": "x", "count": 70_000, "yes": True,
     "none": None, "bytes": bytearray(b"\xff"), "nested": {"list": [1.5, Decimal("0.1"), NOW]},
-}  # fmt: skip
+}
 PROPERTIES: dict[str, Any] = {
     "content_type": "text/plain; charset=utf-8", "content_encoding": "br", "headers": HEADERS, "delivery_mode": 1, "priority": 7,
     "correlation_id": "100%\n", "reply_to": "back", "expiration": "60000", "message_id": "m", "timestamp": NOW,
     "message_type": "t", "user_id": "token", "app_id": "a",
-}  # fmt: skip
+}
 SESSION = encoded(
     Confirm.Select(), Queue.Declare(0, "jobs", arguments={"x-message-ttl": 5000}), Exchange.Declare(0, "logs", "topic"),
     Queue.Bind(0, "jobs", "logs", "#"), *publication("a.b", b"one", "logs", **PROPERTIES), *publication("jobs", b""),
     Basic.Get(0, "jobs"), Basic.Qos(0, 1), Basic.Consume(0, "jobs", "c"), Basic.Ack(1), Basic.Nack(0, True), Basic.Cancel("c"),
     Queue.Delete(0, "jobs"), Channel.Close(200, "", 0, 0),
-)  # fmt: skip
+)
 
 
 def damaged(random: Random, data: bytes) -> bytes:

@@ -53,12 +53,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         *(f"{user} may send jobs.>" for user in ("anna", "sender", "leaver", "single", "service")),
         f"user anna password={hash_password('a long: password')}", "worker may receive jobs.>", "limit single connections=1",
         "slow may send jobs.> rate=1/s", "other may send other", "tenant acme", *grants_of("acme"),
-    ]  # fmt: skip
+    ]
     (directory / "access").write_text("\n".join(lines))
     server = ServerProcess(
         directory, http_port=0, access_file=str(directory / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key),
         token="operator", **dict[str, Any](issuer.settings),
-    ).start()  # fmt: skip
+    ).start()
     site = Site(server, client_context(authority), issuer)
     try:
         for box in ("jobs.in", "jobs.lost", "jobs.tasks"):

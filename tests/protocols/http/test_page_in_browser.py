@@ -62,7 +62,8 @@ async def test_page_continues_after_its_broker_has_crashed(tmp_path: Path) -> No
                 tab.open(f"http://127.0.0.1:{page_port}/page.html#http://127.0.0.1:{api_port}/v1/pages/{token}")
                 tab.wait_for("output.textContent === '<b>first</b> '")
                 cluster.kill(leader)
-                tab.wait_for("performance.getEntriesByType('resource').length > 2")  # nginx has had no broker
+                # nginx has had no broker
+                tab.wait_for("performance.getEntriesByType('resource').length > 2")
             with nginx(tmp_path, [leader_port, http.port, leader_port], api_port, page_port):
                 question = {"fence": message["fence"], "state": "input-required", "event": "Which?"}
                 while http.post(f"{task}/update", question, {"Idempotency-Key": "ask"}).status == 503:

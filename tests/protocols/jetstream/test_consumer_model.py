@@ -31,14 +31,16 @@ class Model:
         self.now_s = 0.0
         self.subjects: dict[int, str] = {}  # of the stored messages
         self.new: dict[str, set[int]] = {name: set() for name in FILTERS}
-        self.open: dict[str, dict[int, float]] = {name: {} for name in FILTERS}  # when each message is due
+        # when each message is due
+        self.open: dict[str, dict[int, float]] = {name: {} for name in FILTERS}
         self.deliveries: Counter[int] = Counter()
         self.held: list[tuple[str, Message]] = []
         make_stream(self.js, retention=retention)
         for name, subjects in FILTERS.items():
             filters = [f"s.{each}" for each in subjects]
             create(self.js, name, filter_subjects=filters, ack_wait=ACK_WAIT_S * SECOND, max_ack_pending=MAX_ACK_PENDING)
-        for number in range(0 if seed % 2 else FEW_CONSUMERS):  # with these, the consumers get the changes in rounds
+        # with these, the consumers get the changes in rounds
+        for number in range(0 if seed % 2 else FEW_CONSUMERS):
             create(self.js, f"idle{number}", filter_subject=f"s.*.{number}")
 
     def publish(self) -> None:

@@ -55,7 +55,7 @@ def test_all_forms_of_create_and_their_defaults(js: JsClient) -> None:
         "name": "y", "durable_name": "y", "deliver_policy": "all", "ack_policy": "all", "ack_wait": 30 * SECOND,
         "max_deliver": -1, "replay_policy": "instant", "max_waiting": 512, "max_ack_pending": 1000, "num_replicas": 0,
         "metadata": {"_nats.level": "4", "_nats.req.level": "0"},
-    }  # fmt: skip
+    }
     assert create(js)["error"]["err_code"] == 10026
     assert js.api("STREAM.INFO.S")["state"]["consumer_count"] == 3
 

@@ -42,7 +42,8 @@ async def check_copies(js: JetStreamContext) -> None:
 
     for name in ("MIRROR", "SOURCED"):
         await until(f"the last message in {name}", partial(has_last, name), 60)
-        counts = Counter((await subjects_of(name)).values())  # a new list: one that grew while it was read can have gaps
+        # a new list: one that grew while it was read can have gaps
+        counts = Counter((await subjects_of(name)).values())
         assert counts == {1: count}
 
 

@@ -28,7 +28,8 @@ async def use_store(js: JetStreamContext) -> None:
     assert (await store.get("report")).data == data
     with pytest.raises(NotFoundError):
         await store.get("draft")
-    assert (await js.stream_info("OBJ_files")).state.messages == (stored.chunks or 0) + 2  # the old chunks are gone
+    # the old chunks are gone
+    assert (await js.stream_info("OBJ_files")).state.messages == (stored.chunks or 0) + 2
     await store.seal()  # type: ignore[no-untyped-call]  # nats-py has no types for it
     with pytest.raises(APIError, match="sealed"):
         await store.put("late", b"text")

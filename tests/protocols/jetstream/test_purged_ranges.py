@@ -54,7 +54,7 @@ def state(js: JsClient, name: str = "S") -> tuple[int, int, dict[str, int]]:
         ("PURGE", {"seq": 5001}, 3000, 100_000), ("PURGE", {"keep": 2500}, 2500, 100_000),
         ("UPDATE", CONFIG | {"max_bytes": 2600 * BYTES}, 2600, 150_000),
     )),
-])  # fmt: skip
+])
 def test_a_large_removal_needs_little_work(js: JsClient, call: str, body: dict[str, Any], kept: int, calls_max: int) -> None:
     create(js, "S", **CONFIG)
     fill(js, "s.a", 1000)
@@ -86,7 +86,8 @@ def test_no_reader_gets_a_hidden_message(js: JsClient) -> None:
         assert js.api("DIRECT.GET.S", get)["status"].startswith("404")
     assert js.api("STREAM.MSG.DELETE.S", {"seq": 5})["error"]
     partition = js.broker.broker.partition
-    assert partition.reader.first_id_at(partition.parts[Streams].find("S").mailbox, 0) == 751  # as Kafka clients ask
+    # as Kafka clients ask
+    assert partition.reader.first_id_at(partition.parts[Streams].find("S").mailbox, 0) == 751
     assert js.put("s.t", b"m", {"Nats-Expected-Last-Subject-Sequence": 0})["seq"] == rows(js.broker, Table.MESSAGE) == 752
     js.broker.advance(3)
     assert (state(js)[2], rows(js.broker, Table.MESSAGE), rows(js.broker, Table.EXPIRY)) == ({"s.a": 1, "s.t": 1}, 2, 0)

@@ -97,7 +97,8 @@ def test_the_largest_batch_in_a_chain_of_streams(boss: JsClient) -> None:
     for number in range(1, STREAM_BATCH_MESSAGES_MAX):
         boss.post(f"a.{number}", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": number})
     boss.broker.loop.run()
-    with short_turns(boss):  # an atomic batch is staged in one turn, with the messages that it replaces
+    # an atomic batch is staged in one turn, with the messages that it replaces
+    with short_turns(boss):
         boss.put("a.0", b"", {"Nats-Batch-Id": "b", "Nats-Batch-Sequence": STREAM_BATCH_MESSAGES_MAX, "Nats-Batch-Commit": 1})
     assert boss.api("STREAM.INFO.b")["state"]["last_seq"] == DIRECT_SUBJECTS_MAX + STREAM_BATCH_MESSAGES_MAX
     with short_turns(boss):

@@ -54,7 +54,7 @@ def rows(js: JsClient, table: Table) -> int:
     ("pattern", "other", "includes", "overlaps"),
     [("a.>", "a", False, False), ("a.>", "a.b.c", True, True), ("a.*", "a.>", False, True), ("*.b", "a.*", False, True),
      ("a.*", "a.b.c", False, False), ("a*", "ab", False, False)],
-)  # fmt: skip
+)
 def test_wildcards_stand_for_whole_tokens(pattern: str, other: str, includes: bool, overlaps: bool) -> None:
     assert (matches(pattern.encode(), other.encode()), overlap(pattern.encode(), other.encode())) == (includes, overlaps)
 
@@ -170,7 +170,8 @@ def test_a_count_includes_the_changes_between_its_steps(js: JsClient) -> None:
     except StopIteration as end:
         total = end.value
     assert steps > 2
-    assert total == MANY - 100 + 2 + 2 * steps  # s.0 and s.99 each had one message that did not count
+    # s.0 and s.99 each had one message that did not count
+    assert total == MANY - 100 + 2 + 2 * steps
 
 
 def test_a_stream_has_no_limits_of_a_mailbox() -> None:

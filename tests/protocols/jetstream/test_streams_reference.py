@@ -49,14 +49,14 @@ WRONG_CONFIGS: list[dict[str, Any]] = [
     {"num_replicas": 3}, {"num_replicas": -1}, {"retention": "x"}, {"max_msgs": "5"}, {"subjects": ["a..b"]}, {"subjects": [">"]},
     {"subjects": ["w.*", "w.a"]}, {"subjects": ["w", "w"]}, {"subjects": ["$JS.API.x"]}, {"subjects": ["C.x"]}, {"unknown": 1},
     {"deny_purge": True, "allow_rollup_hdrs": True}, {"discard_new_per_subject": True}, {"subject_delete_marker_ttl": 5},
-]  # fmt: skip
+]
 GETS: list[dict[str, Any]] = [
     {"seq": 1}, {"seq": 2}, {"seq": 99}, {"last_by_subj": "G.a"}, {"last_by_subj": "G.*"}, {"last_by_subj": "G.none"}, {},
     {"next_by_subj": "G.a", "seq": 2}, {"next_by_subj": "G.*", "seq": 2}, {"seq": 1, "last_by_subj": "G.a"}, {"seq": 5},
     {"start_time": "2000-01-01T00:00:00Z"}, {"start_time": "2200-01-01T00:00:00Z"}, {"seq": "x"}, {"seq": 5, "no_hdr": True},
     {"seq": 1, "batch": 3}, {"seq": 1, "batch": 9, "next_by_subj": "G.a"}, {"seq": 1, "batch": 9, "max_bytes": 7},
     {"multi_last": ["G.*"]}, {"multi_last": ["G.a", "G.c"], "up_to_seq": 3}, {"multi_last": ["G.none"]},
-]  # fmt: skip
+]
 
 SCRIPTS: dict[str, list[Step]] = {
     "configuration": [
@@ -107,7 +107,7 @@ SCRIPTS: dict[str, list[Step]] = {
         api("DIRECT.GET.G.G.a"), api("DIRECT.GET.G.G.none"), api("DIRECT.GET.G.G.a", seq=1),
         api("STREAM.INFO.G", subjects_filter="G.*", offset=1),
     ],
-}  # fmt: skip
+}
 
 
 def without_times(value: Any) -> Any:
@@ -146,7 +146,8 @@ async def replies_of_reference(url: str, steps: list[Step], counts: list[int]) -
                 subject, body if isinstance(body, bytes) else json.dumps(body).encode(), sub.subject, headers or None
             )
             replies.append([])
-            while len(replies[-1]) < count and not (replies[-1] and replies[-1][-1][0]):  # a status is the last reply
+            # a status is the last reply
+            while len(replies[-1]) < count and not (replies[-1] and replies[-1][-1][0]):
                 message = await sub.next_msg(30)
                 found = dict(message.headers or {})
                 status = " ".join(filter(None, (found.pop("Status", ""), found.pop("Description", ""))))

@@ -145,7 +145,7 @@ class KafkaPythonReader:
         return kafka.KafkaConsumer(
             auto_offset_reset="earliest", enable_auto_commit=False, consumer_timeout_ms=TIMEOUT_S * 1000,
             **self.options, **options,
-        )  # fmt: skip
+        )
 
     def topics(self) -> set[str]:
         consumer = self._consumer()
@@ -183,7 +183,8 @@ class KafkaPythonReader:
         return found.offset if found is not None else None
 
     def consume(self, topic: str, group: str, count: int) -> list[bytes]:
-        consumer = self._consumer(group_id=group, max_poll_records=1)  # else `commit` includes messages that were not returned
+        # else `commit` includes messages that were not returned
+        consumer = self._consumer(group_id=group, max_poll_records=1)
         consumer.subscribe([topic])
         messages = [next(consumer).value for _ in range(count)]
         consumer.commit()
@@ -283,7 +284,7 @@ READERS: list[type[KafkaReader]] = [ConfluentReader, KafkaPythonReader, Aiokafka
 # kafka-python does not close the socket of a connection that has failed. Without this filter, a later test would fail.
 leaves_sockets = [
     pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"), pytest.mark.usefixtures("collect_garbage"),
-]  # fmt: skip
+]
 # `make test` runs these tests with one client, and `make slow` with the others.
 each_client_slowly = pytest.mark.parametrize(
     "kind",

@@ -50,12 +50,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     lines = [
         f"user anna password={hash_password(PASSWORD)}", key_line, "anna may receive orders.>", "robot may receive orders.*",
         "robot never receive orders.secret", "service may receive orders.in",
-    ]  # fmt: skip
+    ]
     (directory / "access").write_text("\n".join(lines))
     server = ServerProcess(
         directory, kafka_port=0, access_file=str(directory / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key),
         token="operator", **dict[str, Any](issuer.settings),
-    ).start()  # fmt: skip
+    ).start()
     with mq9.connect_sync(server.url.replace("nats", "tls"), token="operator", tls=client_context(authority)) as client:
         for box in ("orders.in", "orders.secret", "hr.in"):
             client.mailbox_create(box)

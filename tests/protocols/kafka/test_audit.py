@@ -37,7 +37,7 @@ def test_client_reads_the_audit_log(kind: type[KafkaReader], server: ServerProce
     read = events(reader, 2)
     assert [(event["command"], event["mailbox"], event["key"]) for event in read] == [
         ("MAILBOX.CREATE", "orders.in", b"orders.in"), ("MSG.SEND", "orders.in", b"orders.in"),
-    ]  # fmt: skip
+    ]
     assert reader.find("mq9.audit", 0) == 0
     assert len(reader.consume("mq9.audit", "auditors", 2)) == 2
 
@@ -49,7 +49,8 @@ def test_reading_has_events(server: ServerProcess) -> None:
         client.send("orders.in", "two")
     reader = ConfluentReader(server.kafka_address)
     reader.read("orders.in", 0, 2)
-    found: dict[str, dict[str, Any]] = {}  # by command; without the queries of clients that only list the mailbox
+    # by command; without the queries of clients that only list the mailbox
+    found: dict[str, dict[str, Any]] = {}
     with reader.subscribed("auditors", "mq9.audit") as consumer:
         while "AUDIT.READ" not in found:
             message = consumer.poll(TIMEOUT_S)

@@ -24,7 +24,7 @@ ODD = [Record(0, 0, b"\0\xff %41 ", None, HEADERS), Record(1, 0, b"", b"", []), 
 CODECS = [
     (1, codec.gzip_encode), (2, codec.snappy_encode), (2, lambda data: codec.snappy_encode(data, xerial_compatible=False)),
     (3, codec.lz4_encode), (4, codec.zstd_encode),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("kind", "compress"), CODECS)

@@ -75,7 +75,7 @@ def test_incomplete_request_is_rejected(data: bytes) -> None:
             st.sampled_from(VALID), st.integers(0, 1000), st.integers(0, 255),
         ),
     )
-)  # fmt: skip
+)
 def test_any_input_is_read_or_rejected(data: bytes) -> None:
     try:
         parse_request(data)
@@ -102,7 +102,7 @@ RECORDS = st.lists(
         st.lists(st.tuples(st.text(max_size=9), st.binary(max_size=9)), max_size=3),
     ),
     min_size=1, max_size=9, unique_by=lambda record: record.offset,
-).map(lambda records: sorted(records, key=lambda record: record.offset))  # fmt: skip
+).map(lambda records: sorted(records, key=lambda record: record.offset))
 
 
 @given(RECORDS)

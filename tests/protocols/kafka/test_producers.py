@@ -54,7 +54,7 @@ def write(address: str, topic: str, sent: list[Record], options: dict[str, Any])
         producer.produce(
             topic, each.value, each.key, headers=each.headers,
             on_delivery=lambda failure, message: results.append(failure.name() if failure else message.offset()),
-        )  # fmt: skip
+        )
     producer.flush(TIMEOUT_S)
     return results
 

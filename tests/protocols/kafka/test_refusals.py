@@ -85,9 +85,11 @@ def test_full_mailbox_takes_no_part_of_a_batch(site: ServerProcess) -> None:
     most = records(*[b"a"] * (MESSAGES_MAX - 2))
     with RawKafka(site.kafka_address) as client:
         assert produce(client, topic, records(*[b"a"] * (MESSAGES_MAX + 1))).error == ErrorCode.MESSAGE_TOO_LARGE
-        assert [produce(client, topic, most, producer, 0).offset for _ in range(2)] == [1, 1]  # a duplicate needs no room
+        # a duplicate needs no room
+        assert [produce(client, topic, most, producer, 0).offset for _ in range(2)] == [1, 1]
         assert produce(client, topic, records(b"b", b"c", b"d")).error == ErrorCode.KAFKA_STORAGE_ERROR
-        older = new_producer(round(time.time() * 1000) - 60_000)  # the mailbox cannot know where its sequence begins
+        # the mailbox cannot know where its sequence begins
+        older = new_producer(round(time.time() * 1000) - 60_000)
         assert produce(client, topic, records(b"b", b"c", b"d"), older, 7).error == ErrorCode.KAFKA_STORAGE_ERROR
         assert produce(client, topic, records(b"e"), older, 10).error == ErrorCode.NOT_ENOUGH_REPLICAS
         assert produce(client, topic, records(b"e", b"f")).offset == MESSAGES_MAX - 1

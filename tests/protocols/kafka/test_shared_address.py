@@ -132,7 +132,7 @@ async def test_leader_applies_the_grants_of_the_client(tmp_path: Path) -> None:
     async with RoundRobin() as proxy, Cluster(
         tmp_path, metas=1, brokers=1, meta_settings=ONE_COPY, token="operator",
         kafka_port=0, kafka_advertise=proxy.address, audit_retention_s=86_400,
-    ) as cluster:  # fmt: skip
+    ) as cluster:
         proxy.cluster = cluster
         async with mq9.connect(cluster.brokers["b0"].url, token="operator") as client:
             await client.access_set(f"{user}\nrobot may receive orders\nrobot may receive $audit\n", "")

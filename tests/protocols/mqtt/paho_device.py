@@ -50,7 +50,8 @@ class Device:
     ) -> None:
         self.name = name
         self.messages: list[paho.MQTTMessage] = []
-        self.connects: list[tuple[int, bool]] = []  # reason code, and whether the session has existed
+        # reason code, and whether the session has existed
+        self.connects: list[tuple[int, bool]] = []
         self.disconnects: list[int] = []
         self.answers: dict[int, int] = {}  # reason codes by packet id
         self._changed = threading.Condition()
@@ -103,7 +104,8 @@ class Device:
         self.client.disconnect()
         with suppress(AttributeError):  # paho raises it if its thread ends at this moment
             self.client.loop_stop()
-        self.client._reset_sockets()  # paho leaves two sockets of its thread to the garbage collector
+        # paho leaves two sockets of its thread to the garbage collector
+        self.client._reset_sockets()
 
     def wait(self, what: str, is_done: Callable[[], bool]) -> None:
         """Wait until packets of the broker have made the condition true."""

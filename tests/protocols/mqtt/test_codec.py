@@ -211,7 +211,7 @@ NAMES: dict[int, list[tuple[str, str, Any]]] = {
         ("subscription_ids", "SubscriptionIdentifier", (20_000,)), ("topic_alias", "TopicAlias", 4),
         ("user", "UserProperty", (("b", "1"), ("a", ""), ("b", "2"))),
     ],
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", NAMES)

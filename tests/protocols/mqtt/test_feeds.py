@@ -34,7 +34,8 @@ class Site(InProcessCluster):
     def __init__(self, **settings: object) -> None:
         super().__init__("ab", **settings)
         self.agent = self["b"].client()
-        self.box = self.create("box", beside=address_of("", "device").decode())  # the session does not move with it
+        # the session does not move with it
+        self.box = self.create("box", beside=address_of("", "device").decode())
         self.other = self.create("other", beside=self.box)
 
     def create(self, prefix: str, at: str = "b", beside: str = "", **options: object) -> str:

@@ -51,7 +51,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     hosted = Hosted(
         mqtt_port=0, mqtt_ws_port=0, access_file=str(directory / "access"), tls_cert=str(pair.cert), tls_key=str(pair.key),
         **dict[str, Any](issuer.settings),
-    )  # fmt: skip
+    )
     yield Site(hosted, client_context(authority), key, issuer, document)
     hosted.stop()
 

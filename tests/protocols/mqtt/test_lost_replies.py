@@ -102,8 +102,10 @@ def test_fetch_of_a_closed_connection_is_not_repeated(site: Site) -> None:
     site.publish()
     site.run()
     site.device.conversation.on_publications([Publish(f"$mq9/{box}", b"status", 1, packet_id=1)])
-    site["b"].broker.on_command(site.device.caller, b"$mq9.AI.MAILBOX.INFO." + box.encode(), b"", b"", b"")  # is repeated too
-    site.network.dialed["b", "a"].other.is_held = False  # only the reply to the FETCH arrives, so the next one is later
+    # is repeated too
+    site["b"].broker.on_command(site.device.caller, b"$mq9.AI.MAILBOX.INFO." + box.encode(), b"", b"", b"")
+    # only the reply to the FETCH arrives, so the next one is later
+    site.network.dialed["b", "a"].other.is_held = False
     site.network.wake()
     assert site.receive() == [1, 2]
     site.network.cut("b", "a")

@@ -86,7 +86,7 @@ def test_operator_sees_a_full_queue_and_removes_it(broker: ServerProcess, operat
     page = json.loads(_get(broker, "/varz"))["mqtt"]
     assert (page["port"], page["sessions"], page["dropped_messages"]) == (
         broker.mqtt_port, now["sessions"], now["dropped_messages_total"],
-    )  # fmt: skip
+    )
     (row,) = [each for each in json.loads(_get(broker, "/connz"))["connections"] if each.get("mqtt_client") == f"to-{own_name}"]
     assert (row["type"], row["version"], row["in_msgs"]) == ("mqtt", "5.0", 4)
     assert own_name not in _get(broker, "/mailz?sort=messages"), "this page needs no login"
@@ -108,7 +108,7 @@ def test_removal_ends_only_the_session_of_one_user(broker: ServerProcess, operat
     left = operator.ok("mqtt", "ls", own_name, "--json").json["sessions"]
     assert [(each["client_id"], each["user"], each["connected"]) for each in left] == [
         (own_name, "south", True), (f"{own_name}-longer", "north", True),
-    ]  # fmt: skip
+    ]
 
 
 def test_only_operators_see_sessions_and_no_token(broker: ServerProcess, operator: Cli, dial: Dial, own_name: str) -> None:

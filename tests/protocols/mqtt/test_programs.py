@@ -71,7 +71,8 @@ def test_log_names_wrong_ports_and_refused_filters(shared_mqtt: ServerProcess, d
     device = dial(shared_mqtt).connect(keep_alive_s=1)
     device.subscribe(f"{own_name}/#/a")
     device.subscribe(f"$mq9/secret{own_name}")
-    device.until_closed()  # so the broker has seen the other client wait longer than the check of a load balancer
+    # so the broker has seen the other client wait longer than the check of a load balancer
+    device.until_closed()
     silent.close()
     stranger.close()
     dial(shared_mqtt).connect().flush()

@@ -272,7 +272,8 @@ def test_repeated_qos_2_message_is_copied_once(broker: InProcessBroker) -> None:
         change(9)
         sensor.call(sensor.session.save_packet_ids)
     broker.restart()
-    Device(broker, "sensor").publish(again)  # a new message with the same id, whose first attempt has not arrived
+    # a new message with the same id, whose first attempt has not arrived
+    Device(broker, "sensor").publish(again)
     assert Device(broker, "edge").payloads() == [b"x"]
 
 
@@ -342,7 +343,8 @@ def test_operator_ends_a_session_by_its_mailbox_id(guarded: InProcessBroker) -> 
 @pytest.mark.parametrize("keeps_will", [False, True])
 def test_will_is_published_unless_the_client_cancels_it(broker: InProcessBroker, keeps_will: bool) -> None:
     wills = watch_wills(broker)
-    clean(broker, "edge", will_of(delay_s=60)).close(keeps_will=keeps_will)  # the session ends before the delay
+    # the session ends before the delay
+    clean(broker, "edge", will_of(delay_s=60)).close(keeps_will=keeps_will)
     assert (len(wills), rows(broker)) == (keeps_will, 0)
 
 

@@ -59,7 +59,7 @@ def test_a_repetition_with_qos_2_is_dropped(device: RawDevice, own_name: str) ->
     device.send(first, again, Ack(AckKind.PUBREL, 7), Publish(own_name, b"2", 2, packet_id=7), Ack(AckKind.PUBREL, 8))
     assert [(ack.kind.name, ack.reason) for ack in [device.next_of(Ack) for _ in range(5)]] == [
         ("PUBREC", 0), ("PUBREC", 0), ("PUBCOMP", 0), ("PUBREC", 0), ("PUBCOMP", Reason.PACKET_ID_NOT_FOUND),
-    ]  # fmt: skip
+    ]
     assert payloads(device) == [b"1", b"2"]
 
 

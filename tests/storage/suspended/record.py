@@ -138,7 +138,8 @@ async def record(kind: str, directory: Path) -> None:
         try:
             notes = await fill(client, workers)
         finally:
-            assert await asyncio.to_thread(server.stop) == 0  # before the workers can return their leases
+            # before the workers can return their leases
+            assert await asyncio.to_thread(server.stop) == 0
             await client.close()
     server.check_log()
     (directory / NOTES).parent.mkdir()
@@ -153,7 +154,8 @@ def main() -> None:
     for package in (mq9, broker_node):
         assert Path(package.__file__).is_relative_to(ROOT), f"{package} belongs to another checkout"
     os.environ["MQ9_AGENT_KEY"] = AGENT_KEY
-    sys.tracebacklimit = 0  # a failed attempt stores its traceback, which would have the paths of this machine
+    # a failed attempt stores its traceback, which would have the paths of this machine
+    sys.tracebacklimit = 0
     for kind in sys.argv[1:] or ("tasks", "tenant-tasks", "conversations"):
         with tempfile.TemporaryDirectory() as directory:
             asyncio.run(record(kind, Path(directory)))

@@ -107,7 +107,8 @@ async def test_interrupted_step_keeps_its_key(recording: Recording, program: str
     async with mq9.connect(recording.url, **recording.credentials) as client:
         address = (await client.agent(program).find_mailbox()).mail_address
         ids = [message.msg_id for message in await client.query(address)]
-        await client.ack(address, GROUP_DEFAULT, ids, outcome="release")  # the broker would wait 10 s for the old worker
+        # the broker would wait 10 s for the old worker
+        await client.ack(address, GROUP_DEFAULT, ids, outcome="release")
         async with shop.working(client):
             await Order(client, client.task(notes["task"]), shop, notes).check_charge()
 

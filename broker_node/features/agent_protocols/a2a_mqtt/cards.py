@@ -35,7 +35,8 @@ class CardFeed(Proxy):
         self._on_closed = on_closed
         self._subs: dict[bytes, Subscription] = {}  # this and the next one: by their subject
         self._new: dict[bytes, Deliver] = {}
-        self._known: dict[bytes, int] | None = None  # by subject: the hash of the card and its status
+        # by subject: the hash of the card and its status
+        self._known: dict[bytes, int] | None = None
         self._changes: Queue[None] = Queue(broker)
         self._pause: Queue[None] = Queue(broker)
         self.watch(CHANGED, lambda _: self._on_change())

@@ -25,7 +25,8 @@ class A2aMqttExtension(Extension):
         super().__init__(broker)
         self._workers: dict[tuple[int, bytes], MqttWorker] = {}  # by client and place
         self._feeds: dict[int, CardFeed] = {}  # by client
-        self._offers: dict[str, tuple[int, bool]] = {}  # of the slots that this broker leads: revision and availability
+        # of the slots that this broker leads: revision and availability
+        self._offers: dict[str, tuple[int, bool]] = {}
         if broker.settings.agent_protocols:
             broker.publisher.profiles[b"$a2a"] = self
             broker.registry.table.watchers[wire.OFFER] = self._on_offer

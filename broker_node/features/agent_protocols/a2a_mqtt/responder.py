@@ -31,7 +31,8 @@ _CODES: Final = {
     "TASK_ENDED": wire.NOT_CANCELABLE,
     "FORBIDDEN": wire.INVALID_REQUEST,
 }
-_EXECUTOR: Final = "urn:mq9:a2a:v1"  # in the card of an executor of the A2A SDK, whose input and output are A2A already
+# in the card of an executor of the A2A SDK, whose input and output are A2A already
+_EXECUTOR: Final = "urn:mq9:a2a:v1"
 _NO_TASK: Final = b"mq9-task: %b\r\n" % (b"0" * GENERATED_ADDRESS_CHARS)
 
 
@@ -181,7 +182,8 @@ class Responder(Caller):
             items = await self.read()
             if not items and not self.has_ended:  # a requester gives up after 30 silent seconds
                 task = await self.outcome()
-                if task.get("questions") or task["state"] in ASKING:  # the request has repeated an earlier answer
+                # the request has repeated an earlier answer
+                if task.get("questions") or task["state"] in ASKING:
                     break
                 self._event("statusUpdate", status=wire.status_of("submitted" if _is_new(task) else "working"))
         task = await self._as_task()

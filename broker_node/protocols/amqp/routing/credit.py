@@ -31,7 +31,8 @@ class Credit:
         self._now_ms = queue.partition.clock.wall_ms
         self._grants: dict[_Consumer, _Grant] = {}
         self._seen_id = queue.mailbox.visible_id
-        self._covered_ids = range(0)  # of the latest messages that have arrived while a consumer had credit for them
+        # of the latest messages that have arrived while a consumer had credit for them
+        self._covered_ids = range(0)
 
     @property
     def has_consumers(self) -> bool:
@@ -66,7 +67,8 @@ class Credit:
         """The length that RabbitMQ would count: the waiting messages without credit. Negative: so much credit is left."""
         credit = self.total()
         if self._mailbox.messages < credit:
-            return self._mailbox.messages - credit  # this saves the exact count, which can read rows
+            # this saves the exact count, which can read rows
+            return self._mailbox.messages - credit
         return self._queue.count() - credit
 
     def on_arrival(self) -> None:

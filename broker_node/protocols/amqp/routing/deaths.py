@@ -86,7 +86,8 @@ def _header_lines(exchange: str, keys: list[str], table: Values) -> bytes:
     lines = ""
     if exchange:
         lines += f"amqp-exchange: {quote(exchange)}\r\n"
-    if exchange or len(keys) > 1:  # otherwise the key is the name of the queue that gets the message
+    # otherwise the key is the name of the queue that gets the message
+    if exchange or len(keys) > 1:
         lines += f"amqp-routing-key: {quote(keys[0])}\r\n"
     lines += f"amqp-headers: {b64encode(write_table(table)).decode()}\r\n"
     return lines.encode()

@@ -46,7 +46,8 @@ _TABLES_MAX: Final = 1024  # of one partition in memory
 _GONE: Final = "MAILBOX_NOT_FOUND"
 _FULL: Final = "MAILBOX_FULL"
 
-_Result = bool | tuple[str, str]  # whether a queue has the message, or the code and the text of its error
+# whether a queue has the message, or the code and the text of its error
+_Result = bool | tuple[str, str]
 
 
 async def check_queues(partition: Partition, source: Mailbox, queues: Iterable[bytes], account: str) -> dict[bytes, Mq9Error]:

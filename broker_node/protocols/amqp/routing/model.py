@@ -19,8 +19,10 @@ from mq9.protocol.headers import with_lines, without
 
 T = TypeVar("T")
 
-GROUP: Final = "default"  # as in the clients of mq9, so that their workers and AMQP consumers share the messages
-REQUESTS: Final = b"$mq9.AMQP."  # the name of a request and an address follow. No client can send these subjects
+# as in the clients of mq9, so that their workers and AMQP consumers share the messages
+GROUP: Final = "default"
+# the name of a request and an address follow. No client can send these subjects
+REQUESTS: Final = b"$mq9.AMQP."
 EXCHANGES: Final = INTERNAL_PREFIX + b"amqp."
 BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic", "headers")} | {"amq.match": "headers"}
 ALTERNATE: Final = "alternate-exchange"
@@ -31,8 +33,10 @@ _TOKEN: Final = re.compile(rf"(?<=.)~[A-Za-z0-9_-]{{{limits.OWNER_TOKEN_CHARS_MI
 priority_in: Final = re.compile(rb"\r\namqp-priority: ([1-9][0-9]{0,2})\r").search
 expires_soon: Final = re.compile(rb"\r\namqp-expiration: 0*[0-9]{1,3}\r").search
 _MS_MAX: Final = 3650 * 86_400_000  # same as RabbitMQ; Celery has a queue for delays of four years
-_HINTS: Final = ("x-queue-master-locator", "x-queue-leader-locator")  # Spring sends one; the slot decides
-_ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with their values; None: a name
+# Spring sends one; the slot decides
+_HINTS: Final = ("x-queue-master-locator", "x-queue-leader-locator")
+# with their values; None: a name
+_ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {
     "x-message-ttl": range(_MS_MAX + 1),
     "x-expires": range(1, _MS_MAX + 1),
     "x-max-length": range(1 << 63),
@@ -52,12 +56,14 @@ _ARGUMENTS: Final[dict[str, range | tuple[object, ...] | None]] = {  # with thei
 _IGNORED: Final = (
     "x-dead-letter-strategy", "x-ha-policy", "x-ha-policy-params", "x-initial-cluster-size", "x-max-in-memory-bytes",
     "x-max-in-memory-length", "x-queue-version", "x-quorum-initial-group-size", "x-quorum-target-group-size",
-)  # fmt: skip
-SINCE_ROUTES: Final = ("x-max-length-bytes", "x-consumer-timeout", "x-single-active-consumer")  # need AMQP_ROUTES
+)
+# need AMQP_ROUTES
+SINCE_ROUTES: Final = ("x-max-length-bytes", "x-consumer-timeout", "x-single-active-consumer")
 OF_EACH_MAILBOX: Final = ("durable", "x-max-priority", "x-queue-type", "x-queue-mode", *_HINTS)
 _NAME_BYTES_MAX: Final = 255
 
-Texts = tuple[tuple[str, str], ...]  # headers or the arguments of a binding, sorted: see matching.py
+# headers or the arguments of a binding, sorted: see matching.py
+Texts = tuple[tuple[str, str], ...]
 Options = dict[str, Any]  # the arguments of a declaration, and those of its flags that are set
 
 
@@ -73,9 +79,11 @@ class Declared(msgspec.Struct, array_like=True):
     consumers: dict[str, int] = {}  # by connection; -1: one exclusive consumer
     exchanges: list[bytes] = []  # those that may have bindings of the queue
     is_exact: bool = False  # see `Names`
-    turns: list[tuple[str, int]] = []  # with a single active consumer: the connection and number of each, the active one first
+    # with a single active consumer: the connection and number of each, the active one first
+    turns: list[tuple[str, int]] = []
     accounts: dict[str, str] = {}  # of `consumers`, with access control
-    has_short_lives: bool = False  # a message has had an expiration that can end before a waiting consumer gets it
+    # a message has had an expiration that can end before a waiting consumer gets it
+    has_short_lives: bool = False
 
     @property
     def names(self) -> Names:
@@ -110,7 +118,8 @@ class Binding(msgspec.Struct, array_like=True, frozen=True):
     key: str = ""
     author: Author | None = None
     account: str = ""
-    is_limited: bool = False  # the queue rejects messages above a length, so each one needs its own check
+    # the queue rejects messages above a length, so each one needs its own check
+    is_limited: bool = False
     max_priority: int = 0
     arguments: Texts = ()
     source: bytes = b""  # not stored: its exchange, if the message has come there from another one
@@ -152,7 +161,8 @@ class Ask(msgspec.Struct, omit_defaults=True):
     prefix: str = ""
     connection: str = ""  # the name of its broker, a space, and a random text
     owner_hash: bytes = b""
-    options: Options | None = None  # of a declaration that is not passive, or the conditions of a deletion
+    # of a declaration that is not passive, or the conditions of a deletion
+    options: Options | None = None
     consumers: int = 0  # that the connection has from now on, as in `Declared`
     until_id: int = 0  # of a purge that continues
     exchange: str = ""

@@ -28,7 +28,8 @@ from mq9.protocol.headers import lines
 from mq9.protocol.message import StoredMessage
 
 _NO_LIMIT: Final = 1 << 63
-_DEAD_LETTERS_MAX: Final = UNACKED_PER_GROUP_MAX // 2  # they count as unacknowledged, and consumers need the other half
+# they count as unacknowledged, and consumers need the other half
+_DEAD_LETTERS_MAX: Final = UNACKED_PER_GROUP_MAX // 2
 _ARGUMENTS: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes", "x-dead-letter-exchange")
 _has_ttl: Final = lines("mq9-ttl").search
 
@@ -43,7 +44,8 @@ class _Trimming:
     """The state of one call of `trim`."""
 
     now_ms: int
-    excess_messages: int = 0  # this and the next one: above the limit; they fall with each dropped message
+    # this and the next one: above the limit; they fall with each dropped message
+    excess_messages: int = 0
     excess_bytes: int = 0
     dropped: int = 0
     next_ms: int = NEVER_MS  # when `trim` must run again
@@ -131,7 +133,8 @@ class QueueRules:
             ttl_ms = min(ttl_ms, stored_options(message.header).ttl_ms or NEVER_MS)
         expires_ms = message.create_ms + ttl_ms
         is_first_delivery = not delivery.count
-        if is_first_delivery and self._credit.covers(delivery.msg_id):  # so it arrives also with a time to live of 0
+        # so it arrives also with a time to live of 0
+        if is_first_delivery and self._credit.covers(delivery.msg_id):
             return max(expires_ms, self._partition.clock.wall_ms() + VALID_MS)
         return expires_ms
 
@@ -178,7 +181,8 @@ class QueueRules:
             expires_ms = 0 if message is None else self._expires_ms(delivery, message)
             has_expired = expires_ms <= trimming.now_ms
             is_excess = trimming.excess_messages > 0 or trimming.excess_bytes > 0
-            if not has_expired and not is_excess:  # as in RabbitMQ, later messages expire only when they are the first
+            # as in RabbitMQ, later messages expire only when they are the first
+            if not has_expired and not is_excess:
                 trimming.next_ms = min(trimming.next_ms, expires_ms)
                 return
             self._dead_letters.add(group, delivery, Reason.EXPIRED if has_expired else Reason.MAX_LENGTH)

@@ -40,7 +40,8 @@ from mq9.shares import has_room
 if TYPE_CHECKING:
     from broker_node.protocols.amqp.routing.requests import RoutingExtension
 
-_MESSAGES_ALARM_MS: Final = 2000  # a new leader looks at the messages of such a queue after this time
+# a new leader looks at the messages of such a queue after this time
+_MESSAGES_ALARM_MS: Final = 2000
 _NO_KEY: Final = "." * 256  # longer than each key of a binding
 
 

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 _CLOSED: Final = b"$mq9.IN.AMQP.CLOSED"  # which of these connections of a broker have ended?
 _SEEN_QUEUES_MAX: Final = 100_000
-_UNAUDITED: Final = ("AMQP.ROUTE", "AMQP.OPEN", "AMQP.CANCEL", "AMQP.ADD", "AMQP.REMOVE", "AMQP.SCALE")  # only steps
+# only steps
+_UNAUDITED: Final = ("AMQP.ROUTE", "AMQP.OPEN", "AMQP.CANCEL", "AMQP.ADD", "AMQP.REMOVE", "AMQP.SCALE")
 
 
 def _handle(handler: Callable[..., Coroutine[Any, None, object]], request: Request) -> None:
@@ -61,7 +62,7 @@ _HANDLERS: Final[dict[str, Callable[..., Coroutine[Any, None, object]]]] = {
     "BIND": Queues.bind, "UNBIND": Queues.unbind, "DECLARE_EXCHANGE": Exchanges.declare, "DELETE_EXCHANGE": Exchanges.delete,
     "ADD": Exchanges.add, "REMOVE": Exchanges.remove, "ROUTE": Exchanges.route, "PUBLISH": Exchanges.store,
     "BIND_EXCHANGE": Exchanges.bind, "UNBIND_EXCHANGE": Exchanges.unbind, "SCALE": Queues.prepare,
-}  # fmt: skip
+}
 
 
 class RoutingExtension(ClusterExtension):
@@ -74,7 +75,8 @@ class RoutingExtension(ClusterExtension):
         self.node = ""
         self.unrouted_bytes = 0
         self.open_connections: set[str] = set()  # as in `Ask`
-        self.seen_queues: set[tuple[bytes, str]] = set()  # with their births: a leader that has not failed since has had them
+        # with their births: a leader that has not failed since has had them
+        self.seen_queues: set[tuple[bytes, str]] = set()
         self._router: MailboxRouter | None = None
         self._started_s = broker.clock.monotonic_s()
         self._awaited: list[str] = []  # brokers whose link has just closed; they may return

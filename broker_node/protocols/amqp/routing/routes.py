@@ -30,7 +30,8 @@ async def find_queues(port: Port, exchange: bytes, ask: Ask, envelopes: Sequence
     routes = await _ask(port, exchange, ask, envelopes)
     if not any(binding.is_to_exchange for bindings in routes for binding in bindings):
         return routes
-    found: list[dict[bytes, Binding]] = [{exchange: Binding(exchange)} for _ in routes]  # also exchanges, so that a circle ends
+    # also exchanges, so that a circle ends
+    found: list[dict[bytes, Binding]] = [{exchange: Binding(exchange)} for _ in routes]
     reached = list(enumerate(routes))
     while reached:
         next_ones: dict[bytes, list[int]] = {}

@@ -22,7 +22,8 @@ class BodySizes:
         self._queue = queue
         self._mailbox = queue.mailbox
         self.is_complete = True  # the last count has seen all messages
-        self._unread: list[deque[tuple[int, int]]] = [deque() for _ in range(TIERS)]  # ids and sizes, by tier
+        # ids and sizes, by tier
+        self._unread: list[deque[tuple[int, int]]] = [deque() for _ in range(TIERS)]
         self._unread_bytes = 0
         self._known_ids = [0] * TIERS
         self._returned: dict[int, int] = {}  # by id

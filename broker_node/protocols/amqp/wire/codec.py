@@ -62,7 +62,8 @@ class Method(msgspec.Struct):
     fields: base.Frame
 
 
-Input = Content | Ack | Method | bytes | None  # bytes: the greeting; None: a frame that completes nothing
+# bytes: the greeting; None: a frame that completes nothing
+Input = Content | Ack | Method | bytes | None
 
 
 class Parser:

@@ -33,7 +33,8 @@ _KEPT: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _LINES: Final = re.compile(rb"\r\n([!-9;-~]{1,255})[ \t]*:([^\r\n]*)")
 _is_name: Final = re.compile(rb"(?i)(?!amqp-|mqtt-|nats-)[a-z0-9!#$%&'*+.^_`|~-]+").fullmatch
 _has_control: Final = re.compile(rb"[\x00-\x1f\x7f]").search
-_HIDDEN: Final = (b"mq9-msg-id", b"mq9-ttl")  # they must not apply again if the consumer publishes the same headers
+# they must not apply again if the consumer publishes the same headers
+_HIDDEN: Final = (b"mq9-msg-id", b"mq9-ttl")
 
 
 def more_keys_in(properties: Values) -> tuple[str, ...]:
@@ -72,7 +73,8 @@ def _table_lines(table: bytes) -> list[bytes]:
         text = _text_of(value) if _is_name(name) else None
         if text is not None:
             lines.append(b"%b: %b\r\n" % (name, text))
-        if looks_like_own_bytes(name):  # it can contain an owner token, which the broker removes only from the line
+        # it can contain an owner token, which the broker removes only from the line
+        if looks_like_own_bytes(name):
             if text is None:
                 raise AmqpError(Code.PRECONDITION_FAILED, "a header that begins with mq9- needs one line of text, or a number")
         elif text is None or value != text_entry(text.strip()):

@@ -17,7 +17,7 @@ Values = dict[bytes, bytes]
 NAMES: Final = (
     b"content-type", b"content-encoding", b"headers", b"delivery-mode", b"priority", b"correlation-id", b"reply-to",
     b"expiration", b"message-id", b"timestamp", b"type", b"user-id", b"app-id", b"cluster-id",
-)  # fmt: skip
+)
 NUMBERS: Final = {b"delivery-mode": 1, b"priority": 1, b"timestamp": 8}  # with their sizes
 _FLAGS: Final = tuple((name, 0x8000 >> index, 4 if name == b"headers" else 1) for index, name in enumerate(NAMES))
 _SIZES: Final = {

@@ -18,7 +18,8 @@ from broker_node.protocols.jetstream.streams.subjects import is_valid
 from mq9.errors import Mq9Error
 from mq9.limits import STREAM_LIST_PAGE_MAX, STREAM_NAMES_PAGE_MAX, STREAM_STEP_ROWS, STREAM_SUBJECT_BYTES_MAX
 
-_USAGE: Final = ("memory", "storage", "consumers", "reserved_memory", "reserved_storage")  # earlier releases send three
+# earlier releases send three
+_USAGE: Final = ("memory", "storage", "consumers", "reserved_memory", "reserved_storage")
 
 
 class _Query(msgspec.Struct, forbid_unknown_fields=True):
@@ -93,7 +94,8 @@ def _info(request: Request, _: Call) -> None:
         limits = dict.fromkeys(("max_memory", "max_storage", "max_streams", "max_consumers", "max_ack_pending"), -1)
         limits |= {"memory_max_stream_bytes": -1, "storage_max_stream_bytes": -1, "max_bytes_required": False}
         used = {name: sum(sum(usage[at : at + 1]) for usage in usages.values()) for at, name in enumerate(_USAGE)}
-        api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}  # without this request
+        # without this request
+        api = {"level": API_LEVEL, "total": directory.requests - 1, "errors": directory.errors}
         respond(request, {**used, "streams": len(usages) + len(missing), "limits": limits, "api": api})
 
     _with_names(request, None, lambda names: directory.describe(names, request.account.name, reply, is_brief=True))

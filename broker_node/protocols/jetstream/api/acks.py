@@ -40,7 +40,8 @@ def on_ack(request: Request, call: Call) -> None:
         raise bad_request("this is not the reply subject of a message")
     seq, payload = int(numbers[1]), request.payload
     if seq > consumer.unacked.after or is_undone(consumer.stream, seq, numbers[3]):
-        raise bad_request("the consumer has not delivered this message")  # or a crash or a restore has erased the delivery
+        # or a crash or a restore has erased the delivery
+        raise bad_request("the consumer has not delivered this message")
     consumer.active_s = consumer.now_s()
     if not payload or payload.startswith((b"+ACK", b"+OK", b"+NXT")):
         _acknowledge(consumer, seq, numbers)

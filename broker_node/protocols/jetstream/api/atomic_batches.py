@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 _MESSAGE_BYTES: Final = 512  # the memory of a message without its content,
 _OPTION_BYTES: Final = 192  # and of each of its options
-_FIRST_STEPS: Final = 3  # steps of removals in the commit of a batch: enough if each message replaces one
+# steps of removals in the commit of a batch: enough if each message replaces one
+_FIRST_STEPS: Final = 3
 _TOO_MANY: Final = "atomic publish too many inflight"
 
 
@@ -103,7 +104,8 @@ def _append(stream: Stream, batch: Batch, publication: Publication) -> None:
         raise _too_large(f"{STREAM_BATCH_BYTES_MAX} bytes")
     if not stream.batches.grow(batch, size):
         raise JetStreamError(429, 10210, _TOO_MANY)
-    if b"Nats-Schedule" in options:  # the end of the batch has no time for a thousand cron expressions
+    # the end of the batch has no time for a thousand cron expressions
+    if b"Nats-Schedule" in options:
         now_ms = stream.partition.clock.real_ms()
         with suppress(JetStreamError):  # the end of the batch reports it
             publication = replace(publication, due_ms=next_ms(options, now_ms, now_ms))
@@ -187,7 +189,8 @@ def _check_room(stream: Stream, drafts: list[Draft]) -> None:
 
 def _store(stream: Stream, drafts: list[Draft], done: Done) -> None:
     writer, first = stream.writer, stream.mailbox.last_id + 1
-    states = writer.states_of({draft.message.reply for draft in drafts})  # a damaged row raises its error before the first change
+    # a damaged row raises its error before the first change
+    states = writer.states_of({draft.message.reply for draft in drafts})
     writer.changing.update(states)
     with stream.mailbox.backend.commit.atomic():
         for draft in drafts:

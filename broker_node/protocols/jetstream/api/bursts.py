@@ -39,7 +39,8 @@ from mq9.nats.frames import Publish
 
 log = logging.getLogger("mq9.jetstream")
 
-_BURST_MAX: Final = STREAM_REMOVED_ROWS // 2  # so that one step can remove the messages that a burst replaces or acknowledges
+# so that one step can remove the messages that a burst replaces or acknowledges
+_BURST_MAX: Final = STREAM_REMOVED_ROWS // 2
 _GET_PREFIX: Final = JS_API_PREFIX + b"DIRECT.GET."
 PULL_PREFIX: Final = JS_API_PREFIX + b"CONSUMER.MSG.NEXT."
 _ODD_BYTES: Final = bytes(range(33)) + b"*>"
@@ -111,7 +112,8 @@ class _Burst:
             count = kind(stream, burst) if stream is not None else 0
         except Mq9Error:
             return 0  # a read has failed before the first change
-        except Exception:  # as in `Broker.process_burst`: the usual way would take staged messages for stored ones
+        except Exception:
+            # as in `Broker.process_burst`: the usual way would take staged messages for stored ones
             log.exception("a bug in a burst of JetStream requests")
             broker.counters.errors += 1
             self._fail(name, burst, error("INTERNAL"))

@@ -28,7 +28,8 @@ class Kind(NamedTuple):
     """One kind of request."""
 
     names: int  # how many tokens follow: the stream, and the consumer
-    permission: Permission | None  # for the stream. None: the request shows only permitted streams, or is a publication
+    # for the stream. None: the request shows only permitted streams, or is a publication
+    permission: Permission | None
     repeat: Repeat
     reply_type: str = ""
     has_rest: bool = False  # more tokens can follow
@@ -49,9 +50,11 @@ KINDS: Final = {
     "STREAM.MSG.GET": Kind(1, _RECEIVE, _ALWAYS, "stream_msg_get_response"),
     "STREAM.MSG.DELETE": Kind(1, _MANAGE, _NEVER, "stream_msg_delete_response"),
     "STREAM.SNAPSHOT": Kind(1, _RECEIVE, _NEVER, "stream_snapshot_response"),
-    "STREAM.RESTORE": Kind(1, _MANAGE, _NEVER, "stream_restore_response", has_rest=True),  # a chunk has the id of its restore
+    # a chunk has the id of its restore
+    "STREAM.RESTORE": Kind(1, _MANAGE, _NEVER, "stream_restore_response", has_rest=True),
     "DIRECT.GET": Kind(1, _RECEIVE, _ALWAYS, has_rest=True),
-    "CONSUMER.CREATE": Kind(1, _RECEIVE, _ALWAYS, "consumer_create_response", has_rest=True),  # the consumer can follow
+    # the consumer can follow
+    "CONSUMER.CREATE": Kind(1, _RECEIVE, _ALWAYS, "consumer_create_response", has_rest=True),
     "CONSUMER.DURABLE.CREATE": Kind(2, _RECEIVE, _ALWAYS, "consumer_create_response"),
     "CONSUMER.INFO": Kind(2, _RECEIVE, _ALWAYS, "consumer_info_response"),
     "CONSUMER.DELETE": Kind(2, _RECEIVE, _NEVER, "consumer_delete_response"),
@@ -64,14 +67,17 @@ KINDS: Final = {
     "ACK": Kind(2, _RECEIVE, _ALWAYS, has_rest=True),
     "FC": Kind(2, _RECEIVE, _NEVER, has_rest=True),
     "PUBLISH": Kind(1, None, _NEVER, has_rest=True),  # routes.py makes an exception
-    "MQTT.RETAIN": Kind(1, None, _ALWAYS, has_rest=True),  # no client can send this request and the next one
+    # no client can send this request and the next one
+    "MQTT.RETAIN": Kind(1, None, _ALWAYS, has_rest=True),
     "MQTT.READ": Kind(1, None, _ALWAYS),
 }
 RETAINED_STREAM: Final = "$mqtt"  # see retained.py
 RETAIN_PREFIX: Final = b"$JS.MQTT.RETAIN."
 READ_PREFIX: Final = b"$JS.MQTT.READ."
-ALWAYS_ANSWERED: Final = b"$mqtt.reply"  # a publication with this reply subject also gets a reply from a stream with `no_ack`
-REPUBLISHED: Final = b"$js republished"  # the reply subject of a message from another stream; that of a client has no space
+# a publication with this reply subject also gets a reply from a stream with `no_ack`
+ALWAYS_ANSWERED: Final = b"$mqtt.reply"
+# the reply subject of a message from another stream; that of a client has no space
+REPUBLISHED: Final = b"$js republished"
 COMMAND_NAME_PREFIX: Final = "JS."  # in the audit log, it precedes the name of a request
 ACK_AND_PULL: Final = b"+NXT"  # begins an ACK that also asks for more messages
 UNKNOWN: Final = Call("")

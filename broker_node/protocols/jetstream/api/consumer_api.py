@@ -155,7 +155,8 @@ def on_create(request: Request, call: Call) -> None:
     config = parse_config(body.config, limits, is_pedantic=bool(body.pedantic))
     known = consumers.get(call.consumer)
     if known is not None and known.config.durable_name and not config.durable_name and body.action != "create":
-        config = parse_config(body.config | {"durable_name": known.name}, limits)  # it stays durable
+        # it stays durable
+        config = parse_config(body.config | {"durable_name": known.name}, limits)
     enforce(_subject_rules(call, config.durable_name, config.filter_subject, has_filters=bool(config.filter_subjects)))
     config.name = call.consumer or config.name or secrets.token_hex(6)
     check_config(config, limits)

@@ -58,7 +58,8 @@ class StreamEntrance:
     def _authorize(self, request: Request) -> None:
         self._directory.requests += request.subject.startswith(JS_API_PREFIX)
         grants.authorize(request)
-        self._broker.core.announce()  # the leader of the stream must know where the client expects its messages
+        # the leader of the stream must know where the client expects its messages
+        self._broker.core.announce()
 
     def publish_own(self, message: Publish, terms: Terms) -> None:
         """Publish an advisory, or a message that a stream has stored."""
@@ -87,7 +88,8 @@ class StreamEntrance:
     # --- Requests -------------------------------------------------------------------------------------------------
 
     def on_request(self, client: Client, message: Publish, *, wants_echo: bool) -> None:
-        if client.access is None and message.subject.startswith(JS_API_PREFIX):  # as in nats-server, to follow requests
+        # as in nats-server, to follow requests
+        if client.access is None and message.subject.startswith(JS_API_PREFIX):
             self._broker.core.show(message, None if wants_echo else client)
         self.on_message(client, message)
 

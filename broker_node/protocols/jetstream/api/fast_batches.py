@@ -122,7 +122,8 @@ def _advance(stream: Stream, batch: Batch, order: _Order, publication: Publicati
                 draft = None if is_duplicate(stream, publication.options) else check_draft(stream, publication)
                 batch.last = order.number
         except JetStreamError as refusal:
-            if order.number == 1 and (is_last or not order.permits_gaps):  # the reply is that of an ordinary publication
+            # the reply is that of an ordinary publication
+            if order.number == 1 and (is_last or not order.permits_gaps):
                 stream.batches.end(batch)
                 replies.append({"error": refusal.body, "stream": stream.name, "seq": 0})
                 return None

@@ -97,7 +97,8 @@ def check_target(request: Request, to: bytes) -> None:
     """A consumer or a snapshot sends messages in the name of the client."""
     if to.startswith((COMMAND_PREFIX, JS_PREFIX)):
         raise bad_request(f"a consumer cannot deliver to {to.decode(errors='replace')}, which is a subject of the broker")
-    if (access := request.client.access) is None or not is_valid_publication(to):  # nothing is sent to an invalid subject
+    # nothing is sent to an invalid subject
+    if (access := request.client.access) is None or not is_valid_publication(to):
         return
     if (refusal := access.refusal(delivery_needs(request.argument, to))) is not None:
         raise error("FORBIDDEN", reason=refusal.reason)

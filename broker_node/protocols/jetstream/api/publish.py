@@ -34,7 +34,8 @@ def publish(request: Request, call: Call) -> None:
     """Store the message of a request under the subject `call.rest`."""
     stream, subject, reply = request.partition.parts[Streams].find(call.stream), call.rest, request.reply_to
     original = b""
-    if reply.startswith(REPUBLISHED):  # the delivery of a consumer appends the subject under which it is stored
+    # the delivery of a consumer appends the subject under which it is stored
+    if reply.startswith(REPUBLISHED):
         reply, original = REPUBLISHED, reply.removeprefix(REPUBLISHED)
     _check_subject(request, stream, subject, reply)
     subject = original or subject
@@ -69,7 +70,8 @@ def publish(request: Request, call: Call) -> None:
             draft = check_draft(stream, publication)
             store_draft(stream, draft, partial(_acknowledge, request, stream, draft.total))
     except JetStreamError as refusal:
-        if stream.mailbox.staged_ops:  # the reason may be a change that is not durable yet, and that the client cannot read
+        # the reason may be a change that is not durable yet, and that the client cannot read
+        if stream.mailbox.staged_ops:
             stream.writer.commit(_refuse, request, refusal)
         else:
             request.fail(refusal)

@@ -94,7 +94,8 @@ def _status(name: str, error: JetStreamError) -> bytes:
     """An error as a header. Clients show 503 as "no responders", without its text."""
     text = " ".join(error.text.split()).encode()
     if name == "CONSUMER.MSG.NEXT" and error.err_code == _UNAVAILABLE:
-        return b"NATS/1.0 409 Leadership Change\r\nmq9-reason: %b\r\n\r\n" % text  # after this status, clients pull again
+        # after this status, clients pull again
+        return b"NATS/1.0 409 Leadership Change\r\nmq9-reason: %b\r\n\r\n" % text
     return b"NATS/1.0 %d %b\r\n\r\n" % (500 if error.status == 503 else error.status, text)
 
 

@@ -35,7 +35,8 @@ _END_OF_BATCH: Final = b"NATS/1.0 204 EOB\r\n%b%b\r\n"
 _ONLY_PLACE: Final = (
     b"NATS/1.0\r\nNats-Stream: %b\r\nNats-Subject: %%b\r\nNats-Sequence: %%d\r\nNats-Time-Stamp: %%b.%%03d000Z\r\n\r\n"
 )
-_BURST_BYTES: Final = 256 * 1024  # of the replies to a burst; then the session checks whether its client reads them
+# of the replies to a burst; then the session checks whether its client reads them
+_BURST_BYTES: Final = 256 * 1024
 _LINES_BYTES: Final = 256  # about the headers that a reply adds to a message
 
 

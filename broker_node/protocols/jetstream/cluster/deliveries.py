@@ -27,7 +27,8 @@ QUESTION: Final = b"$mq9.IN.DELIVERY.READY?"
 CONFIRMATION: Final = b"$mq9.IN.DELIVERY.READY"
 
 _PARTS_MAX: Final = 4  # without a confirmation
-_PART_BYTES: Final = REMOTE_DELIVERY_BYTES_MAX // _PARTS_MAX  # for one subject, between two questions
+# for one subject, between two questions
+_PART_BYTES: Final = REMOTE_DELIVERY_BYTES_MAX // _PARTS_MAX
 _SUBJECTS_MAX: Final = 4096  # whose bytes are counted; most are reply subjects that are used once
 _decode: Final = msgspec.msgpack.Decoder(tuple[Outgoing, list[bytes], bool]).decode
 
@@ -48,7 +49,8 @@ class RemoteDeliveries:
         self._sent: Counter[Way] = Counter()  # bytes since the last question
         self._unconfirmed: Counter[Way] = Counter()  # questions
         self._congested: set[bytes] = set()  # subjects that wait for room on a link
-        self._questions: dict[Way, tuple[int, Callable[[], None]]] = {}  # of other brokers: how many, and the watcher
+        # of other brokers: how many, and the watcher
+        self._questions: dict[Way, tuple[int, Callable[[], None]]] = {}
         self.notices = {DELIVERY: self._on_delivery, QUESTION: self._on_question, CONFIRMATION: self._on_confirmation}
         outlet.others = self
         interest.watch(outlet.on_interest_changed)

@@ -58,7 +58,8 @@ def fill_last(backlog: Sequences, stream: Stream, wanted: Filter, between: tuple
     if not per_subject and wanted.is_all and stream.read(last) is not None:
         backlog.add(last)
         return
-    subject, chosen = b"", 0  # `chosen` is in the backlog at once, so that its removal from the stream is noticed
+    # `chosen` is in the backlog at once, so that its removal from the stream is noticed
+    subject, chosen = b"", 0
     for keys in _index_keys(stream, wanted):
         for key in keys:
             seq = _seq_in(key)

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 FEW_CONSUMERS: Final = 4
 SUBJECTS_MAX: Final = 50_000  # whose search waits, in all streams of a broker: 50 MB
 _NODES_AT_ONCE: Final = 32  # a longer search waits for the round
-_ACCOUNT: Final = "$changes"  # for these subjects among the items of consumers; no user has this name
+# for these subjects among the items of consumers; no user has this name
+_ACCOUNT: Final = "$changes"
 _REPLY_ROWS: Final = 20
 
 
@@ -49,10 +50,13 @@ class _Round:
 
     def __init__(self) -> None:
         self.by_filter: defaultdict[Node, _Change] = defaultdict(_Change)
-        self.by_subject: defaultdict[bytes, _Change] = defaultdict(_Change)  # their filters are not known yet
-        self.trimmed = self.purged = 0  # a limit, or a purge, has removed all messages up to this sequence
+        # their filters are not known yet
+        self.by_subject: defaultdict[bytes, _Change] = defaultdict(_Change)
+        # a limit, or a purge, has removed all messages up to this sequence
+        self.trimmed = self.purged = 0
         self.purges: set[bytes] = set()  # the filters of those that have ended
-        self.is_incomplete = False  # there were too many subjects: all consumers must search their backlogs again
+        # there were too many subjects: all consumers must search their backlogs again
+        self.is_incomplete = False
         self.waiting: list[Callable[[], None]] = []
 
 
@@ -64,7 +68,8 @@ class Changes:
         self._owner, self._stream = owner, owner.stream
         self._next: _Round | None = None
         self._passed_seq = 0
-        self.purged = 0  # the stream has no message up to this sequence, but the store may have their rows
+        # the stream has no message up to this sequence, but the store may have their rows
+        self.purged = 0
         self.is_behind = False  # some consumer may lack a change
         self.waiting = 0  # calls of `then`
 

@@ -30,7 +30,8 @@ class Cleaner:
         self._owner, self._stream = owner, owner.stream
         self.numbers: list[int] = []  # of removed consumers that still have rows
         self.unneeded = Sequences()  # messages that may be removed if no consumer needs them
-        self.asks_by_filter = False  # a consumer may have delivered messages that its filter does not include any more
+        # a consumer may have delivered messages that its filter does not include any more
+        self.asks_by_filter = False
         self._search: Work | None = None  # for such messages
         self._step: Work | None = None  # an unfinished one
         self._timer: Timer | None = None
@@ -86,7 +87,8 @@ class Cleaner:
             else:
                 for consumer in owner.by_name.values():
                     left -= consumer.needed(left)
-            if additions != owner.tree.additions or not owner.knows_needs:  # the consumers have changed between two turns
+            # the consumers have changed between two turns
+            if additions != owner.tree.additions or not owner.knows_needs:
                 self.release_soon(left)
                 return
         if left and owner.removes_acked:

@@ -45,7 +45,8 @@ _STEP_ROWS: Final = 2048  # that wait to be written
 _FEW_ROWS: Final = 16  # they cost little beside their commit
 _REPLY_ROWS: Final = 20
 _REMOVAL_ROWS: Final = 4  # with its advisory
-_RETRY_S: Final = 1.0  # after a failure of the store, or while the broker has too many scans or unacknowledged messages
+# after a failure of the store, or while the broker has too many scans or unacknowledged messages
+_RETRY_S: Final = 1.0
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 
 
@@ -65,13 +66,16 @@ class Consumer:
         self.backlog = Sequences()
         self.is_filled = False
         self.is_closed = False
-        self.stopped: dict[DeliveryPermit, str] = {}  # the deliveries that lack a right, with the reasons
+        # the deliveries that lack a right, with the reasons
+        self.stopped: dict[DeliveryPermit, str] = {}
         self.active_s = self.now_s()  # when a client last used the consumer
         self.sender: Push | Pull = Push(self) if config.deliver_subject else Pull(self)
-        self.ack_start = f"$JS.ACK.{self.stream.name}.{self.name}.".encode()  # of the reply subjects
+        # of the reply subjects
+        self.ack_start = f"$JS.ACK.{self.stream.name}.{self.name}.".encode()
         self._has_acks = config.ack_policy != "none"
         may_move = self.partition.shard is not None and self.stream.mailbox.backend.is_writable
-        self.has_rows = is_loaded or config.is_stored or may_move  # the next leader continues every consumer
+        # the next leader continues every consumer
+        self.has_rows = is_loaded or config.is_stored or may_move
         self._pause_ms = parse_time_ms(config.pause_until)
         self._was_paused = False  # in the latest step
         self._fill_s = inf  # when to start the search for the backlog
@@ -80,7 +84,8 @@ class Consumer:
         self._awaits_removal = False  # of its next message, which the stream does not have any more
         self._waiting: list[Done] = []  # for the complete backlog
         self._delivered_ms = self._acked_ms = 0
-        self._acked_seq = 0  # with `ack_policy: all`: the messages up to this one are being finished in turns
+        # with `ack_policy: all`: the messages up to this one are being finished in turns
+        self._acked_seq = 0
         self._unconfirmed: list[Done] = []  # they wait for that
         self._items = 0  # as counted by the owner
         self._save_s = inf
@@ -164,7 +169,8 @@ class Consumer:
         while not self.is_closed and backlog is self.backlog and (rows := next(steps, None)) is not None:
             yield rows
         mailbox = self.stream.mailbox
-        if mailbox.staged_ops and not self.is_closed:  # the index may lack a message whose successor is not reported yet
+        # the index may lack a message whose successor is not reported yet
+        if mailbox.staged_ops and not self.is_closed:
             mailbox.backend.commit.then(self._on_searched, backlog)
         else:
             self._on_searched(None, backlog)
@@ -183,7 +189,8 @@ class Consumer:
         if self.is_closed or backlog is not self.backlog:
             return
         self.is_filled = True
-        finish(self.stream, self.drop_until(self.owner.changes.purged, is_reported=False))  # the search can find their rows
+        # the search can find their rows
+        finish(self.stream, self.drop_until(self.owner.changes.purged, is_reported=False))
         self.owner.unfilled.discard(self)
         self.active_s = self.now_s()
         if self.config.deliver_policy in ("last", "last_per_subject") and not self.unacked.consumer_seq:
@@ -334,7 +341,8 @@ class Consumer:
         next_s = min(next_s, self.sender.tick(now_s), self.unacked.next_deadline_s())
         if self._save_s <= now_s:
             self.save()
-        elif self._save_s <= self.now_s() + CONSUMER_SAVE_S and self.unacked.unsaved >= _STEP_ROWS:  # not after a failure
+        elif self._save_s <= self.now_s() + CONSUMER_SAVE_S and self.unacked.unsaved >= _STEP_ROWS:
+            # not after a failure
             self.save(is_complete=True)
         self._count_items()
         if self.config.inactive_threshold:
@@ -360,7 +368,8 @@ class Consumer:
             self.active_s = now_s + pause_s
         elif self.active_s + threshold_s <= now_s:
             if isinstance(self.sender, Pull) and (end_s := self.unacked.last_deadline_s() + threshold_s) > now_s:
-                return min(end_s, now_s + max(threshold_s, _RETRY_S))  # the worker can finish earlier
+                # the worker can finish earlier
+                return min(end_s, now_s + max(threshold_s, _RETRY_S))
             self.owner.remove(self)
         return max(self.active_s + threshold_s, now_s + CONSUMER_SAVE_S)
 
@@ -397,10 +406,12 @@ class Consumer:
                 return now_s + _RETRY_S if is_crowded and self.backlog.count else inf
             if not sender.is_ready(now_s):
                 return inf
-            if seq <= unacked.after and self._end_if_exhausted(seq):  # an update has lowered `max_deliver`
+            # an update has lowered `max_deliver`
+            if seq <= unacked.after and self._end_if_exhausted(seq):
                 continue
             message = self.stream.read(seq)
-            if message is None:  # it is damaged, or removed. Then its successor must be in the backlog first
+            # it is damaged, or removed. Then its successor must be in the backlog first
+            if message is None:
                 self._awaits_removal = True
                 self.owner.changes.then(partial(self._on_missing, seq))
                 return inf

@@ -27,7 +27,8 @@ _GROUP_MAX: Final = 16
 _IN_GROUPS: Final = frozenset(ascii_letters + digits + "-_/=")
 _NOT_IN_NAMES: Final = frozenset(".*> \t\r\n\f\0")
 _NOT_NEGATIVE: Final = ("max_waiting", "max_batch", "max_expires", "max_bytes", "idle_heartbeat", "inactive_threshold")
-STREAM_LIMITS: Final = {"max_ack_pending": 10121, "inactive_threshold": 10153}  # with their error codes
+# with their error codes
+STREAM_LIMITS: Final = {"max_ack_pending": 10121, "inactive_threshold": 10153}
 _FIXED: Final = {
     "deliver_policy": "deliver policy",
     "mem_storage": "storage type",
@@ -172,7 +173,8 @@ def _set_ack_defaults(config: ConsumerConfig, stream_limits: dict[str, int]) -> 
     elif has_acks and not config.ack_wait:
         config.ack_wait = 30 * SECOND_NS
     config.max_ack_pending = max(config.max_ack_pending, -1)
-    may_have_limit = has_acks or not config.deliver_subject  # a push consumer without acknowledgements may not
+    # a push consumer without acknowledgements may not
+    may_have_limit = has_acks or not config.deliver_subject
     if may_have_limit and not config.max_ack_pending:
         default = 1000 if has_acks else 0
         config.max_ack_pending = stream_limits.get("max_ack_pending") or default

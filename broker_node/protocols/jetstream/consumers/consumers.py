@@ -65,7 +65,8 @@ class Consumers:
         self._places = stream.host.consumer_places
         self._places_here = Shares(STREAM_CONSUMERS_MAX)
         self._unloaded: dict[str, None] = {}
-        self._headless: set[int] = set()  # the numbers with rows that no loaded consumer has claimed
+        # the numbers with rows that no loaded consumer has claimed
+        self._headless: set[int] = set()
         self._removing = 0  # consumers whose removal is not durable yet
         self._is_damaged = False  # it is unknown which messages a consumer needs
         stream.listeners.append(self)
@@ -293,7 +294,8 @@ class Consumers:
         self.store.commit.then(on_stored)
 
     def _configure(self, consumer: Consumer, config: ConsumerConfig, head: Head) -> None:
-        if config.filters == consumer.config.filters:  # its nodes in the tree can have changes that wait for their round
+        # its nodes in the tree can have changes that wait for their round
+        if config.filters == consumer.config.filters:
             consumer.configure(config, head)
             return
         self._discard(consumer)
@@ -374,7 +376,8 @@ class Consumers:
             self.changes.after_purge(pattern)
 
     def on_closed(self, is_deleted: bool) -> None:
-        is_stopping = not is_deleted and self.stream.partition.shard is None  # the broker has no further turn
+        # the broker has no further turn
+        is_stopping = not is_deleted and self.stream.partition.shard is None
         if is_stopping:
             self.save()
         self.cleaner.close()

@@ -37,7 +37,8 @@ def next_request(to: bytes, header: bytes, sub: Subscription, access: ClientAcce
     if not rest or not _is_status(header.removesuffix(b"mq9-pull: %b\r\n\r\n" % pull)):
         return None
     inbox = to.rpartition(b".")[0]
-    is_own = sub.subject == to or (b"." in inbox and sub.subject.rpartition(b".")[0] == inbox)  # others only observe
+    # others only observe
+    is_own = sub.subject == to or (b"." in inbox and sub.subject.rpartition(b".")[0] == inbox)
     if not is_own:
         return None
     user = rest.partition(b'"mq9_user":')[2]  # the last field; an older broker does not write it

@@ -40,7 +40,8 @@ log = logging.getLogger("mq9.jetstream")
 
 _STATUS: Final = b"NATS/1.0 "
 _STEP_WATCHERS: Final = 256  # that are compared or called in one iteration of the event loop
-_PREFIXES_MAX: Final = 256  # after more changes of subscriptions with wildcards, all watchers are called
+# after more changes of subscriptions with wildcards, all watchers are called
+_PREFIXES_MAX: Final = 256
 _MATCHES_MAX: Final = 4096  # cached results; all are dropped when a subscription changes
 
 
@@ -95,7 +96,8 @@ class Outlet:
         self._due: dict[bytes, None] = {}  # subjects whose watchers are called soon
         self._due_prefixes: set[bytes] = set()  # the same for all subjects that begin with these
         self._calls: Iterator[None] | None = None  # of these watchers
-        self._blocked: dict[int, set[bytes]] = {}  # by the id of a slow client: the subjects that wait for it
+        # by the id of a slow client: the subjects that wait for it
+        self._blocked: dict[int, set[bytes]] = {}
         sublist.on_change = self.on_interest_changed
 
     # --- For consumers --------------------------------------------------------------------------------------------
@@ -189,7 +191,8 @@ class Outlet:
         if isinstance(client, Port) and not message.payload:
             return
         if message.header.startswith(MOVED) and (request := next_request(message.to, message.header, sub, client.access)):
-            self._hooks.call_soon(partial(self._pull_again, client, request))  # the partition may be closing now
+            # the partition may be closing now
+            self._hooks.call_soon(partial(self._pull_again, client, request))
         else:
             client.receive(sub, message.subject, b"", message.header, message.payload)
 

@@ -29,13 +29,15 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.consumers.consumer import Consumer
 
 _ENDED: Final = b"NATS/1.0 %b\r\nNats-Pending-Messages: %d\r\nNats-Pending-Bytes: %d\r\n\r\n"
-_RANKED_MAX: Final = 512  # requests of a consumer with priorities: each message may have to examine all
+# requests of a consumer with priorities: each message may have to examine all
+_RANKED_MAX: Final = 512
 _STEP_REQUESTS: Final = 128  # that one step ends
 _REQUEST_ROWS: Final = 5  # to end a request takes as long as to read so many rows
 _LOOK_AGAIN_S: Final = 0.1  # if none of the first _RANKED_MAX requests can take a message
 _NO_ROOM: Final = "409 Exceeded MaxWaiting"
 _HEARTBEAT_S_MIN: Final = 0.01  # so that one request cannot keep the broker busy
-_ABSENT_S: Final = 10.0  # in a cluster, a request waits this long for its client to subscribe again at another broker
+# in a cluster, a request waits this long for its client to subscribe again at another broker
+_ABSENT_S: Final = 10.0
 _WAIT_S_MAX: Final = 3600.0  # clients can name times that no event loop accepts
 
 
@@ -108,7 +110,8 @@ class Pull:
         self._requests: OrderedDict[_Request, None] = OrderedDict()
         self._no_wait: dict[_Request, None] = {}  # those that end when there are no more messages
         self._subjects: dict[bytes, int] = {}  # how many requests have each reply subject
-        self._absent: dict[bytes, _Request] = {}  # by reply subject: requests whose client may be moving to another broker
+        # by reply subject: requests whose client may be moving to another broker
+        self._absent: dict[bytes, _Request] = {}
         self._wanted = 0  # messages, by all requests
         self._again_s = inf  # when a step must examine the requests that this one has left out
         self.priorities = Priorities(consumer)
@@ -187,7 +190,8 @@ class Pull:
             return
         claim = body.claim()
         if refusal := self.priorities.refusal(claim) or self._refusal(body) or self._make_room(account):
-            if not (body.idle_heartbeat and refusal == _NO_ROOM):  # this client would repeat its request at once
+            # this client would repeat its request at once
+            if not (body.idle_heartbeat and refusal == _NO_ROOM):
                 self._send_status(to, status(refusal))
             return
         request = self._new_request(to, body, claim, account, now_s)
@@ -200,7 +204,8 @@ class Pull:
         changes = consumer.owner.changes
         ends_at_once = request.is_no_wait or request.expires_s <= now_s
         if changes.is_behind and ends_at_once and changes.waiting < CONSUMER_WAITING_MAX:
-            changes.then(partial(self._serve, request))  # it must not end without the messages that were stored before it
+            # it must not end without the messages that were stored before it
+            changes.then(partial(self._serve, request))
         else:
             self._serve(request)
 
@@ -367,7 +372,8 @@ class Pull:
         """Whether a request can take a message now. This request is then the first one."""
         requests, before = self._requests, len(self._requests)
         while requests and (request := next(iter(requests))).expires_s <= now_s and request.timer is not None:
-            self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))  # its timer is late
+            # its timer is late
+            self._end(request, _ENDED % (b"408 Request Timeout", request.messages, request.size))
             if before - len(requests) >= _STEP_REQUESTS:
                 self._again_s = now_s
                 return False

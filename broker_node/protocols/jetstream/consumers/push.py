@@ -58,7 +58,8 @@ class Push:
 
     def close(self, *, is_deleted: bool) -> Work:
         self._outlet.unwatch(self._to, self._consumer.wake)
-        if is_deleted and self._consumer.config.idle_heartbeat and self.check_rights():  # other clients do not expect a status
+        # other clients do not expect a status
+        if is_deleted and self._consumer.config.idle_heartbeat and self.check_rights():
             self._outlet.send(self._to, self._to, b"", _DELETED, b"")
         if self._permit is not None:
             self._permit.close()
@@ -72,7 +73,8 @@ class Push:
             self._sent_s = self._consumer.active_s = self._consumer.now_s()
             self._flow_bytes, self._flow_subject = 0, b""
             if has_interest and self._may_have_gap():
-                self._sent_s = -inf  # the heartbeat shows the gap, and the client creates a new consumer at once
+                # the heartbeat shows the gap, and the client creates a new consumer at once
+                self._sent_s = -inf
         return has_interest
 
     def _may_have_gap(self) -> bool:

@@ -20,7 +20,8 @@ def resume_after(stream: Stream, config: ConsumerConfig, reply_to: bytes) -> int
     restore, position = stream.mailbox.definition.restore, config.opt_start_seq - 1
     if restore is None or config.ack_policy != "none" or config.durable_name:
         return None
-    if restore.floor:  # a bucket: the watch gets all keys again, because the restore has changed some of them
+    # a bucket: the watch gets all keys again, because the restore has changed some of them
+    if restore.floor:
         # Each replica has its own floor, so an earlier leader can have given out new sequences below this one.
         first_new_seq = min([restore.floor, *stream.seqs_after(restore.last_id, 1)])
         return 0 if restore.last_id < position < first_new_seq else None

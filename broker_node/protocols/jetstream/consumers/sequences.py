@@ -18,7 +18,8 @@ class Sequences:
     def __init__(self) -> None:
         self.count = 0
         self._blocks: dict[int, int] = {}  # none is empty
-        self._order: list[int] = []  # a heap with the numbers of all blocks, and of some that are gone
+        # a heap with the numbers of all blocks, and of some that are gone
+        self._order: list[int] = []
 
     def __contains__(self, seq: int) -> bool:
         return bool(self._blocks.get(seq >> _SHIFT, 0) >> (seq & _MASK) & 1)

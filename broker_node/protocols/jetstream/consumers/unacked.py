@@ -30,17 +30,20 @@ class Unacked:
     """The position of a consumer, and the messages before it that are not finished."""
 
     def __init__(self, after: int) -> None:
-        self.after = after  # the messages up to this sequence were delivered, or are not for this consumer
+        # the messages up to this sequence were delivered, or are not for this consumer
+        self.after = after
         self.consumer_seq = 0  # counts all deliveries
         self.settled = -1, 0  # `floor`, when no message was open; at first it is unknown
         self.open: dict[int, Delivered] = {}  # by ascending sequence
-        self.exhausted: OrderedDict[int, Delivered] = OrderedDict()  # they have reached `max_deliver`
+        # they have reached `max_deliver`
+        self.exhausted: OrderedDict[int, Delivered] = OrderedDict()
         self.due = Sequences()  # the open ones that wait for their next delivery
         self.redelivered = 0  # how many of all these were delivered more than once
         self.saved = after  # the stored position. Only messages up to it have rows
         self.changed: set[int] = set()  # their rows are out of date
         self._answered = after  # nothing has happened to later messages since their first delivery
-        self._deadlines: list[Delivered] = []  # a heap, which also has objects that no message uses any more
+        # a heap, which also has objects that no message uses any more
+        self._deadlines: list[Delivered] = []
 
     def __len__(self) -> int:
         return len(self.open) + len(self.exhausted)

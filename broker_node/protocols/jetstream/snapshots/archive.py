@@ -87,7 +87,8 @@ def _frames(content: bytes) -> bytes:
     return b"".join([_frame_head(part) + part for part in parts])
 
 
-BEGINNING: Final = b"\xff\6\0\0S2sTwO" + _frames(b"mq9 stream 1\n")  # raise the number if old records cannot be read any more
+# raise the number if old records cannot be read any more
+BEGINNING: Final = b"\xff\6\0\0S2sTwO" + _frames(b"mq9 stream 1\n")
 
 
 def encode(records: list[Record]) -> bytes:

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from broker_node.core import Request
     from broker_node.protocols.jetstream.streams.stream import Stream
 
-_BASE_BYTES: Final = 1024 * 1024  # each one counts with at least this memory, which limits their number
+# each one counts with at least this memory, which limits their number
+_BASE_BYTES: Final = 1024 * 1024
 
 
 class Exchange(ABC):
@@ -66,7 +67,8 @@ class Exchange(ABC):
         stream, self.is_ended = self.stream, True
         self._timer.cancel()
         stream.host.batch_bytes.add(self.account, -self._held_bytes)
-        stream.listeners = [each for each in stream.listeners if each is not self]  # the stream may iterate over the old list
+        # the stream may iterate over the old list
+        stream.listeners = [each for each in stream.listeners if each is not self]
         self._advise("complete", {"start": self._start, "end": timestamp(self.clock.real_ms())} | self.on_ended(failure))
 
     @abstractmethod

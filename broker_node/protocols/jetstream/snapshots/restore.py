@@ -153,7 +153,8 @@ class Restore(Exchange):
             self._consumers.append(record)
             self._consumer_bytes += len(record.config) + len(record.unacked)
         elif isinstance(record, Start):
-            mailbox.define(replace(mailbox.definition, created_ms=record.created_ms or 1))  # stored with the configuration
+            # stored with the configuration
+            mailbox.define(replace(mailbox.definition, created_ms=record.created_ms or 1))
             for position in record.positions:
                 stage_position(stream, *position)
         else:
@@ -183,7 +184,8 @@ class Restore(Exchange):
             subject=subject,
         )
         new = admit(stream.partition.mailboxes, offer)
-        if is_marker(header) and not is_marker(new.header):  # otherwise an expired key would return with an empty value
+        # otherwise an expired key would return with an empty value
+        if is_marker(header) and not is_marker(new.header):
             new = replace(new, header=with_lines(new.header, b"KV-Operation: PURGE\r\n"))
         expires_ms = saved.expires_ms and max(stored_ms(self.clock, saved.expires_ms), 1)
         message = stream.record_of(subject, new, 0)._replace(create_ms=self._time_of(saved.create_ms), expires_ms=expires_ms)
@@ -199,7 +201,8 @@ class Restore(Exchange):
     def _on_last(self, end: End) -> None:
         stream, mailbox, self._is_complete = self.stream, self.stream.mailbox, True
         _check(end.records == self._records, "number of records")
-        if end.last_seq > mailbox.last_id:  # the last message was removed, and its sequence must not be used again
+        # the last message was removed, and its sequence must not be used again
+        if end.last_seq > mailbox.last_id:
             mailbox.last_id = end.last_seq - 1
             message = stream.new_message(b"removed", b"", b"")._replace(create_ms=self._time_of(end.last_ms))
             stream.writer.remove(Entry(stream.writer.add(message), message))

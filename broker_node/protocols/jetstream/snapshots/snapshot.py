@@ -38,8 +38,10 @@ NO_CONSUMER: Final = "/snapshot"
 
 _CHUNK_BYTES_MIN: Final = 1024  # this and the next two are as in nats-server
 _CHUNK_BYTES: Final = 128 * 1024
-_SUBSCRIBE_S: Final = 2.0  # clients subscribe after the reply. Later, a subscription with wildcards is enough
-_NEW_MESSAGES_MAX: Final = 1_000_000  # that a snapshot follows, in addition to the size of its stream
+# clients subscribe after the reply. Later, a subscription with wildcards is enough
+_SUBSCRIBE_S: Final = 2.0
+# that a snapshot follows, in addition to the size of its stream
+_NEW_MESSAGES_MAX: Final = 1_000_000
 
 
 class _Asked(msgspec.Struct, forbid_unknown_fields=True):
@@ -47,7 +49,8 @@ class _Asked(msgspec.Struct, forbid_unknown_fields=True):
     no_consumers: bool = False
     chunk_size: Number = _CHUNK_BYTES
     window_size: Number = STREAM_SNAPSHOT_WINDOW_BYTES_MAX
-    jsck: bool = False  # each read verifies the checksum. With this, a damaged message ends the snapshot
+    # each read verifies the checksum. With this, a damaged message ends the snapshot
+    jsck: bool = False
 
 
 def on_snapshot(request: Request, call: Call) -> None:
@@ -85,7 +88,8 @@ class Snapshot(Exchange):
         self._asked, self._to, self._outlet = asked, asked.deliver_subject.encode(), stream.host.outlet
         self._reply = JS_ACK_PREFIX + f"{stream.name}.{NO_CONSUMER}.".encode() + self.id
         self._chunk_bytes = min(max(asked.chunk_size, _CHUNK_BYTES_MIN), stream.partition.settings.max_payload)
-        self._room = max(min(asked.window_size, STREAM_SNAPSHOT_WINDOW_BYTES_MAX) // self._chunk_bytes, 1)  # for chunks
+        # for chunks
+        self._room = max(min(asked.window_size, STREAM_SNAPSHOT_WINDOW_BYTES_MAX) // self._chunk_bytes, 1)
         self._patient_until_s = self.active_s + _SUBSCRIBE_S
         self._unsent, self._parts = bytearray(BEGINNING), self._read()
         self._records = 0
@@ -153,7 +157,8 @@ class Snapshot(Exchange):
         position, last = 0, stream.last_seq
         limit = last + stream.messages + _NEW_MESSAGES_MAX
         can_replace = stream.config.max_msgs_per_subject > 0 or stream.config.allow_rollup_hdrs
-        while position < (stream.last_seq if can_replace else last):  # a key that changes meanwhile must not be missing
+        # a key that changes meanwhile must not be missing
+        while position < (stream.last_seq if can_replace else last):
             if position > limit:
                 raise JetStreamError(500, 10064, "snapshot failed: the stream changes faster than the client reads")
             entries, end = stream.read_after(position, ALL, STREAM_STEP_ROWS, STREAM_COPY_BYTES)

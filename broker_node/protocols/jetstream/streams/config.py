@@ -17,7 +17,8 @@ from mq9.nats.subjects import matches, overlap
 
 SECOND_NS: Final = 1_000_000_000
 MILLISECOND_NS: Final = 1_000_000
-RESTORING: Final = "_nats.restoring"  # in the metadata of a stream that is hidden until its restore ends. No client can set it
+# in the metadata of a stream that is hidden until its restore ends. No client can set it
+RESTORING: Final = "_nats.restoring"
 
 Number = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -33,9 +34,10 @@ NOT_IN_NAMES: Final = frozenset(".*>/\\~ \x7f" + "".join(map(chr, range(32))))
 _UNLIMITED: Final = ("max_consumers", "max_msgs", "max_bytes", "max_msgs_per_subject", "max_msg_size")
 _UNSUPPORTED: Final = ("template_owner",)
 _OMITTED_IF_EMPTY: Final = (
-    "description", "no_ack", "placement", "first_seq", "discard_new_per_subject", "subject_delete_marker_ttl", "persist_mode",
-    "metadata", "republish", "subject_transform", "subjects", "mirror", "sources", "allow_atomic", "allow_batched",
-    "allow_msg_counter", "allow_msg_schedules",
+    "description", "no_ack", "placement", "first_seq", "discard_new_per_subject",
+    "subject_delete_marker_ttl", "persist_mode", "metadata", "republish", "subject_transform",
+    "subjects", "mirror", "sources", "allow_atomic", "allow_batched", "allow_msg_counter",
+    "allow_msg_schedules",
 )  # fmt: skip
 _RESERVED: Final = PatternSet((b"$JS.>", b"$JSC.>", b"$NRG.>", b"$SYS.>", b"$mq9.>"))
 _EVENTS: Final = (b"$JS.EVENT.>", b"$SYS.ACCOUNT.>")
@@ -157,7 +159,8 @@ class StreamConfig(msgspec.Struct, forbid_unknown_fields=True):
     allow_msg_counter: bool = False
     allow_msg_schedules: bool = False
     subject_delete_marker_ttl: Number = 0
-    persist_mode: Literal["", "default", "async"] = ""  # only shown: each acknowledged message is durable
+    # only shown: each acknowledged message is durable
+    persist_mode: Literal["", "default", "async"] = ""
     metadata: dict[str, str] = {}
 
     @property
@@ -245,7 +248,8 @@ def read_config(name: str, payload: bytes) -> StreamConfig:
     is_pedantic = bool(fields.pop("pedantic", False))
     _require(*((field in fields, f"mq9 does not support {field}") for field in _UNSUPPORTED))
     config = typed(fields, StreamConfig)
-    typed(config.consumer_limits, _ConsumerLimits)  # both stay dictionaries, because stored ones can have any field
+    # both stay dictionaries, because stored ones can have any field
+    typed(config.consumer_limits, _ConsumerLimits)
     _require((typed(config.placement, _Placement).preferred, "preferred server not permitted in placement"))
     config.name = config.name or name
     if config.name != name:
@@ -337,7 +341,8 @@ def _check(config: StreamConfig) -> None:
     name, window, marker_ttl = config.name, config.duplicate_window, config.subject_delete_marker_ttl
     name_max, description_max = limits.STREAM_NAME_BYTES_MAX, limits.STREAM_DESCRIPTION_BYTES_MAX
     per_subject, is_counter = config.discard_new_per_subject, config.allow_msg_counter
-    discards_new = config.discard == "new" and not config.sealed  # a seal sets it, whatever the stream has
+    # a seal sets it, whatever the stream has
+    discards_new = config.discard == "new" and not config.sealed
     _require(
         (not name or NOT_IN_NAMES & set(name), "stream name is required and can not contain '.', '*', '>', '~' or spaces"),
         (len(name.encode()) > name_max, f"stream name is too long, maximum allowed is {name_max}"),

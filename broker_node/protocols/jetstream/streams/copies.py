@@ -76,7 +76,8 @@ class Copies:
         self._copiers = [Copier(self._stream, source, number) for number, source in enumerate(config.origins, 1)]
         self._stream.host.consumer_places.add(self._stream.mailbox.definition.account, len(self._copiers))
         if self._copiers and not config.sealed:
-            self._stream.host.steps.run_later(self._stream.account, partial(self._start, self._copiers))  # it may be loading
+            # it may be loading
+            self._stream.host.steps.run_later(self._stream.account, partial(self._start, self._copiers))
 
     def _start(self, copiers: list[Copier]) -> None:
         if copiers is not self._copiers or self._stream.is_closed:
@@ -87,7 +88,8 @@ class Copies:
         for key in set(keys) - {key for each in copiers for key in each.keys} if len(keys) > STREAM_POSITIONS_MAX else ():
             mailbox.backend.commit.batch.delete(Table.SUBJECT, key)
         for copier in copiers:
-            self._stream.writer.commit(copier.on_stored)  # then the store has the positions that earlier copiers have staged
+            # then the store has the positions that earlier copiers have staged
+            self._stream.writer.commit(copier.on_stored)
 
     def stop(self) -> None:
         """Store no more copies."""
@@ -233,7 +235,8 @@ class Copier:
             self._resume()
         else:
             with self._stream.mailbox.backend.commit.atomic():
-                if read.start_seq and read.created_ms not in (0, part.created_ms):  # the start is a sequence of the first origin
+                # the start is a sequence of the first origin
+                if read.start_seq and read.created_ms not in (0, part.created_ms):
                     stage_position(self._stream, self._again_digest, part.created_ms, 0)
                 self._stream.trimmer.run(self._store(part), self.on_stored)
 

@@ -86,7 +86,8 @@ def _check_source(source: Source, codes: _Codes) -> None:
     _check_subjects(source, codes)
     if (consumer := source.consumer) is not None:
         to = consumer.deliver_subject.encode()
-        has_own_start = source.opt_start_seq or source.opt_start_time  # the consumer decides this, and the filter
+        # the consumer decides this, and the filter
+        has_own_start = source.opt_start_seq or source.opt_start_time
         is_valid_consumer = _is_name(consumer.name) and is_valid(to) and is_literal(to)
         if has_own_start or source.filter_subject or not is_valid_consumer:
             raise JetStreamError(400, codes.consumer, f"stream {word} consumer config is invalid")

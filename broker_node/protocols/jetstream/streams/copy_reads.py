@@ -94,7 +94,8 @@ def _part(stream: Stream, read: Read) -> Part:
         raise wrong_retention(stream.name, stream.config.retention)
     wanted = stream.consumers.find(read.consumer).filter if read.consumer else Filter(read.patterns)
     last, position = stream.last_seq, read.position if read.created_ms == _created_ms(stream) else 0
-    if not read.created_ms or read.created_ms == _created_ms(stream):  # a new origin has other sequences
+    # a new origin has other sequences
+    if not read.created_ms or read.created_ms == _created_ms(stream):
         position = max(position, read.start_seq - 1)
     start_ms = stored_ms(stream.partition.clock, read.start_ms) if read.start_ms and not read.start_seq else 0
     if start_ms and not position:
@@ -137,7 +138,8 @@ class WaitingReads:
         stream = self._stream
         if stream.waiting_reads is self:
             stream.waiting_reads = None
-            stream.listeners = [each for each in stream.listeners if each is not self]  # the stream iterates over the old list
+            # the stream iterates over the old list
+            stream.listeners = [each for each in stream.listeners if each is not self]
             self._timer.cancel()
             for account, reads in self._reads.items():
                 stream.host.steps.run_all(account, self._reply_all(reads))

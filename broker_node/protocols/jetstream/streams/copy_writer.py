@@ -47,7 +47,8 @@ class CopyWriter:
         self._transforms = list(zip(source.patterns, source.transforms(), strict=True))
         self._source_line = b"Nats-Stream-Source: %b %%d %b %%b\r\n" % (
             self._origin.replace(b"%", b"%%"),
-            source.mapping_text.replace(b"%", b"%%").translate(None, b"\r\n"),  # earlier releases have stored them
+            # earlier releases have stored them
+            source.mapping_text.replace(b"%", b"%%").translate(None, b"\r\n"),
         )
 
     def add(self, original: Original) -> Job:

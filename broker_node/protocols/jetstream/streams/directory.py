@@ -22,13 +22,15 @@ from mq9.errors import Mq9Error, error
 from mq9.limits import FORWARD_RETRY_S, FORWARD_WAIT_S, STREAM_DIRECTORY_BYTES_MAX
 from mq9.shares import Shares
 
-Described = Callable[[dict[str, Any], list[str]], None]  # descriptions by name, and the streams whose broker did not reply
+# descriptions by name, and the streams whose broker did not reply
+Described = Callable[[dict[str, Any], list[str]], None]
 Subjects = tuple[bytes, ...]
 Claim = tuple[str, Subjects]  # a stream that is about to get these subjects
 
 _TOKEN_BYTES: Final = 32  # count for each token of a subject, because it is a node of a tree
 _INFO_ROWS: Final = 10  # describing a stream takes as long as reading this many rows
-_ROUNDS_MAX: Final = round(FORWARD_WAIT_S / FORWARD_RETRY_S)  # of a reservation that waits for another one
+# of a reservation that waits for another one
+_ROUNDS_MAX: Final = round(FORWARD_WAIT_S / FORWARD_RETRY_S)
 
 
 class SlotStreams(msgspec.Struct, array_like=True):
@@ -87,11 +89,14 @@ class Directory:
         self.on_subject: Callable[[bytes], None] = ignore_result  # a stream has got this subject
         self.requests = 0  # of clients of this broker, to the API
         self.errors = 0  # of requests to the API
-        self.sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)  # of all streams, and of the claims of this broker
-        self._charges: dict[str, tuple[str, int]] = {}  # by stream: the account, and the bytes in `sizes`
+        # of all streams, and of the claims of this broker
+        self.sizes = Shares(STREAM_DIRECTORY_BYTES_MAX)
+        # by stream: the account, and the bytes in `sizes`
+        self._charges: dict[str, tuple[str, int]] = {}
         self._subjects = SubjectOwners()
         self.claims = SubjectOwners()  # an owner is a slot and a claim
-        self._watchers: dict[str, dict[Callable[[], None], None]] = {}  # by the name of a missing stream
+        # by the name of a missing stream
+        self._watchers: dict[str, dict[Callable[[], None], None]] = {}
 
     def stream_of(self, subject: bytes) -> bytes:
         """The name of the stream that stores publications to this subject; empty if there is none."""
@@ -265,7 +270,8 @@ class SlotDirectory:
                     found[name] = info
             done(found)
 
-        self._directory.scans.run(-id(self), scan(), fail, account)  # no connection has a negative id
+        # no connection has a negative id
+        self._directory.scans.run(-id(self), scan(), fail, account)
 
     def _on_changed(self) -> None:
         self._count_change()
@@ -285,7 +291,8 @@ class SlotDirectory:
         """
         own, wanted = self._own, tuple(subjects)
         size_bytes = _size_of(name, wanted) if self._has_new((name, wanted)) else 0
-        if name in own.streams and name not in dict(own.claims):  # only one claim can take the room of the present subjects
+        # only one claim can take the room of the present subjects
+        if name in own.streams and name not in dict(own.claims):
             size_bytes = max(size_bytes - _size_of(name, own.streams[name]), 0)
         self._claim(_Reservation((name, wanted), account, size_bytes, done), _ROUNDS_MAX)
 
@@ -339,7 +346,8 @@ class SlotDirectory:
             done(failure)
         elif not rivals:
             self._grant(wanted)
-        elif claim[0] < min(rivals):  # the first name in the alphabet keeps its claim, so that one of them succeeds
+        elif claim[0] < min(rivals):
+            # the first name in the alphabet keeps its claim, so that one of them succeeds
             self._after(FORWARD_RETRY_S, account, partial(self._look, wanted, rounds - 1))
         else:
             self._release(None, wanted)

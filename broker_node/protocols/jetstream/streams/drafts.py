@@ -65,7 +65,8 @@ def check_draft(stream: Stream, publication: Publication, earlier_total: int | N
     if new.header and b"nats-schedule" in new.header.lower():
         due_ms = stream.scheduler.check(publication)
     if options:
-        if due_ms and b"Nats-Rollup" not in options:  # a schedule replaces the previous one of its subject
+        # a schedule replaces the previous one of its subject
+        if due_ms and b"Nats-Rollup" not in options:
             new = replace(new, header=with_lines(new.header, b"Nats-Rollup: sub\r\n"))
             options = options | {b"Nats-Rollup": b"sub"}
         ttl_s = check_options(stream, subject, options)

@@ -22,10 +22,13 @@ class StreamHost:
     outlet: Outlet  # for the messages of consumers
     publish: Callable[[Publish, Terms], None]  # for republished messages and advisories
     has_subscribers: Callable[[bytes], bool]  # also on other brokers
-    is_wanted: Callable[[bytes], bool]  # by a subscriber, or by an extension that stores the subject
+    # by a subscriber, or by an extension that stores the subject
+    is_wanted: Callable[[bytes], bool]
     steps: Steps
     republishing: Steps  # these cannot wait without a limit, because they hold their messages
     consumer_places: Shares = field(default_factory=lambda: Shares(CONSUMERS_MAX))
-    consumer_items: Shares = field(default_factory=lambda: Shares(CONSUMER_ITEMS_MAX))  # what consumers keep in memory
-    batch_bytes: Shares = field(default_factory=lambda: Shares(STREAM_BATCHES_BYTES_MAX))  # of open batches
+    # what consumers keep in memory
+    consumer_items: Shares = field(default_factory=lambda: Shares(CONSUMER_ITEMS_MAX))
+    # of open batches
+    batch_bytes: Shares = field(default_factory=lambda: Shares(STREAM_BATCHES_BYTES_MAX))
     schedule_places: Shares = field(default_factory=lambda: Shares(STREAM_SCHEDULES_MAX))

@@ -20,14 +20,16 @@ from mq9.limits import HEADERS_BYTES_MAX
 from mq9.nats.frames import Publish
 from mq9.protocol.message import StoredMessage
 
-Stored = Callable[[list[Publish], int, Mq9Error | None], None]  # gets the messages, and the first sequence
+# gets the messages, and the first sequence
+Stored = Callable[[list[Publish], int, Mq9Error | None], None]
 
 _ID: Final = b"Nats-Msg-Id"
 _STREAM: Final = b"Nats-Expected-Stream"
 _LAST: Final = b"Nats-Expected-Last-Subject-Sequence"
 _KNOWN: Final = frozenset((_ID, _STREAM, _LAST))
 _BEFORE_ID: Final = b"NATS/1.0\r\nNats-Msg-Id: "
-_ONLY_ID: Final = re.compile(re.escape(_BEFORE_ID) + rb"([!-}]{1,256})\r\n\r\n").fullmatch  # `~` can begin an owner token
+# `~` can begin an owner token
+_ONLY_ID: Final = re.compile(re.escape(_BEFORE_ID) + rb"([!-}]{1,256})\r\n\r\n").fullmatch
 
 
 def store(stream: Stream, burst: list[Publish], done: Stored) -> int:
@@ -133,7 +135,8 @@ class _Options:
 
     def accept(self, message: StoredMessage, seq: int, last: int) -> bool:
         header = message.header
-        if header.startswith(_BEFORE_ID) and header.count(b"\r") == header.count(b"\n") == 3:  # it has no other line
+        # it has no other line
+        if header.startswith(_BEFORE_ID) and header.count(b"\r") == header.count(b"\n") == 3:
             msg_id = header[len(_BEFORE_ID) :].strip()
         else:
             options = options_in(header)

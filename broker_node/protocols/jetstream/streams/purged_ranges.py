@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from broker_node.protocols.jetstream.streams.stream import Stream
 
 NO_LIMIT: Final = 1 << 64
-_PAUSE_S: Final = 1.0  # before rows are deleted, which would slow the next cuts of a purge; also after a failure
+# before rows are deleted, which would slow the next cuts of a purge; also after a failure
+_PAUSE_S: Final = 1.0
 
 
 class Goal(NamedTuple):

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 STORING: Final = Activity("stream")
 
-_BUCKET_PREFIXES: Final = {"KV": "$KV", "OBJ": "$O"}  # the start of the name of the stream, and of its subjects
+# the start of the name of the stream, and of its subjects
+_BUCKET_PREFIXES: Final = {"KV": "$KV", "OBJ": "$O"}
 
 
 def needs_of(config: StreamConfig) -> list[Need]:

@@ -58,7 +58,8 @@ def _cron(pattern: bytes, zone: bytes) -> Cron:
     if not pattern.startswith(b"@") and len(pattern.split()) != _CRON_FIELDS:
         raise _invalid("a cron expression has six fields, and the first one is the second")
     try:
-        return Cron(parse_cron(pattern.decode(errors="replace"), has_quartz_forms=False), name)  # as in nats-server
+        # as in nats-server
+        return Cron(parse_cron(pattern.decode(errors="replace"), has_quartz_forms=False), name)
     except Mq9Error as failure:
         raise _invalid(failure.text) from None
 

@@ -72,13 +72,17 @@ class Scheduler:
         self._stream = stream
         self._partition = stream.partition
         self._schedules: dict[int, _Schedule] = {}
-        self._queue: SortedList[tuple[int, int]] = SortedList()  # time, sequence; not those that lack a right
+        # time, sequence; not those that lack a right
+        self._queue: SortedList[tuple[int, int]] = SortedList()
         self._places: Counter[str] = Counter()  # by account
         self._unloaded = range(0)  # the rows of these sequences are only in the store
-        self._pauses_s: dict[int, int] = {}  # of those whose last run has failed; the audit log has their problem
+        # of those whose last run has failed; the audit log has their problem
+        self._pauses_s: dict[int, int] = {}
         self._timer: Timer | None = None
-        self._checked_ms: int | None = None  # the latest real time since the last search for wrong times
-        self._suspects: list[int] = []  # sequences whose next time may come from a clock that was far ahead
+        # the latest real time since the last search for wrong times
+        self._checked_ms: int | None = None
+        # sequences whose next time may come from a clock that was far ahead
+        self._suspects: list[int] = []
         self._has_warned = False
         self.load()
 
@@ -118,7 +122,8 @@ class Scheduler:
         is_schedule, is_cancel = b"Nats-Schedule" in options, b"Nats-Scheduler" in options or b"Nats-Schedule-Next" in options
         if (is_schedule or is_cancel) and not stream.config.allow_msg_schedules:
             raise JetStreamError(400, 10188, "message schedules is disabled")
-        if len(_RUN_LINES.findall(message.header)) > 2 * is_cancel:  # readers could take another line than the checked one
+        # readers could take another line than the checked one
+        if len(_RUN_LINES.findall(message.header)) > 2 * is_cancel:
             raise JetStreamError(400, 10212, "message schedules invalid scheduler")
         if is_cancel:
             other = options.get(b"Nats-Scheduler", b"")

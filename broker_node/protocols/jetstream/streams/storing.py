@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 Options = dict[bytes, bytes]
 Stored = Callable[[Mq9Error | None, int], None]  # gets the sequence when the message is durable
 
-ID_START: Final = b"j"  # before a Nats-Msg-Id, whose first character could have a meaning for idempotency.py
+# before a Nats-Msg-Id, whose first character could have a meaning for idempotency.py
+ID_START: Final = b"j"
 
 
 # --- Checks -----------------------------------------------------------------------------------------------------------
@@ -52,7 +53,8 @@ def check_options(stream: Stream, subject: bytes, options: Options) -> int:
     config, writer = stream.config, stream.writer
     other = options.get(OTHER_SUBJECT)
     if (expected := options.get(b"Nats-Expected-Last-Subject-Sequence")) is not None:
-        is_own = other is None and is_literal(subject)  # as in nats-server, the wildcards in its own subject apply too
+        # as in nats-server, the wildcards in its own subject apply too
+        is_own = other is None and is_literal(subject)
         _check_sequence(expected, writer.head(subject)[0] if is_own else last_staged(stream, other or subject))
     elif other is not None:
         raise JetStreamError(400, 10193, "missing sequence for expected last sequence per subject")
@@ -146,7 +148,8 @@ def store(stream: Stream, message: StoredMessage, options: Options, done: Stored
         stage_id(stream, message, options, seq)
         if rollup and is_rolled_up and is_literal(subject):
             trimmer.end_purge(b"" if rollup == b"all" else subject)
-        if rollup and not (is_rolled_up and is_literal(subject)):  # as in nats-server, `a.*` replaces all subjects that match
+        # as in nats-server, `a.*` replaces all subjects that match
+        if rollup and not (is_rolled_up and is_literal(subject)):
             purge = Purge(ALL if rollup == b"all" else Filter((subject,)), seq - 1)
             trimmer.run_in_turn(trimmer.purge(purge), lambda failure: done(failure, seq))
         elif not is_within_limits:

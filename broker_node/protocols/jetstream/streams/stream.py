@@ -279,5 +279,6 @@ def tell(event: Callable[..., None], *args: object) -> None:
     """Pass an event to a listener."""
     try:
         event(*args)
-    except Exception:  # the stream must apply the other steps of the commit, whatever happens in a consumer
+    except Exception:
+        # the stream must apply the other steps of the commit, whatever happens in a consumer
         log.exception("a consumer has failed")

@@ -21,10 +21,12 @@ from mq9.protocol.message import StoredMessage
 from mq9.protocol.priority import NORMAL
 
 _SUBJECT_AT: Final = 9  # where the subject begins in a SUBJECT key
-_FEW_SUBJECTS: Final = 16  # a filter that includes no more is faster with the index than with the messages
+# a filter that includes no more is faster with the index than with the messages
+_FEW_SUBJECTS: Final = 16
 _ROWS_AT_ONCE: Final = 32  # messages that are read before their size is known
 _SHORT_ROWS: Final = 8
-_AHEAD_BYTES: Final = 256 * 1024  # of messages that are read together, before it is known how many are needed
+# of messages that are read together, before it is known how many are needed
+_AHEAD_BYTES: Final = 256 * 1024
 _AFTER_ALL: Final = b"\xff" * 512  # greater than the rest of any key
 
 
@@ -45,8 +47,10 @@ class StreamReader:
         self.mailbox = writer.mailbox
         self._store = writer.store
         self._floor = 0  # there is no message up to this sequence
-        self._wide_filter: Filter | None = None  # the index has not helped its last step, and will not help the next ones
-        self.watchers: list[Callable[[Step], None]] = []  # they get no cuts, which change `mailbox.purged_id`
+        # the index has not helped its last step, and will not help the next ones
+        self._wide_filter: Filter | None = None
+        # they get no cuts, which change `mailbox.purged_id`
+        self.watchers: list[Callable[[Step], None]] = []
         self.load_counters()
 
     def load_counters(self) -> None:
@@ -275,7 +279,8 @@ class StreamReader:
         rows = self._store.scan(Table.SUBJECT, prefix + position, prefix + start + _AFTER_ALL, limit)
         keys = [row[0] for row in rows]
         pairs = read_heads(keys, [row[1] for row in rows])
-        pairs += [PAIR.unpack(unseal(*row)) for row in rows[len(pairs) :]]  # raises for the damaged row
+        # raises for the damaged row
+        pairs += [PAIR.unpack(unseal(*row)) for row in rows[len(pairs) :]]
         heads = dict(zip([key[_SUBJECT_AT:-1] for key in keys], pairs, strict=True))
         following = _next_subject(wanted, keys[-1][_SUBJECT_AT:-1]) if len(rows) == limit else None
         stop = following or start + _AFTER_ALL
@@ -321,7 +326,8 @@ class StreamReader:
                     if (message := self.read(seq)) is not None and wanted.matches(message.reply):
                         return seq  # with many subjects, the newest messages usually answer sooner
                 yield STREAM_STEP_ROWS
-            if not best.last or (last := self.last_of(best.subject)) >= best.last:  # otherwise it was removed meanwhile
+            # otherwise it was removed meanwhile
+            if not best.last or (last := self.last_of(best.subject)) >= best.last:
                 return last if best.last else 0
         return max(map(self.last_of, wanted.literals))
 

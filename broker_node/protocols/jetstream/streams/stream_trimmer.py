@@ -89,7 +89,8 @@ class Trimmer:
         self.run(self.waiting[0][0], self._on_first_done)
 
     def _on_first_done(self, failure: Mq9Error | None) -> None:
-        ended = [self.waiting.popleft() for _ in range(1 if failure is None else len(self.waiting))]  # they need what has failed
+        # they need what has failed
+        ended = [self.waiting.popleft() for _ in range(1 if failure is None else len(self.waiting))]
         if self.waiting:
             self._in_step(self._run_first)
         for _, done in ended:
@@ -170,7 +171,8 @@ class Trimmer:
             room -= count
         messages = dict(zip(seqs, self._stream.read_many(seqs, STREAM_STEP_BYTES), strict=False))
         writer.remove_all(messages)
-        if not self.remove_some(filter(None, map(writer.find, seqs[len(messages) :]))):  # large, new or damaged messages
+        # large, new or damaged messages
+        if not self.remove_some(filter(None, map(writer.find, seqs[len(messages) :]))):
             subjects += finished
         elif writer.mailbox.messages == before and not finished:
             del subjects[-1:]  # all its first messages are damaged
@@ -184,7 +186,8 @@ class Trimmer:
         if stream.last_seq < purge.until:
             yield 0
         is_all = stream.includes_all(purge.wanted)
-        if is_all and stream.mailbox.address != HIDDEN_STREAM:  # RetainedSpace must see each removal
+        # RetainedSpace must see each removal
+        if is_all and stream.mailbox.address != HIDDEN_STREAM:
             yield from self._cut_for_purge(purge)
         is_short = purge.until - stream.first_seq() < max(stream.subjects // 2, STREAM_REMOVED_ROWS)
         yield from self._purge_in_order(purge) if is_all or is_short or purge.keep else self._purge_subjects(purge)
@@ -222,7 +225,8 @@ class Trimmer:
             position = 0
             while position < min(purge.until, stream.last_seq):
                 limit = STREAM_REMOVED_ROWS
-                if purge.keep and counted_at != writer.purged_id:  # the first step, or a limit has caused a cut
+                # the first step, or a limit has caused a cut
+                if purge.keep and counted_at != writer.purged_id:
                     total = yield from stream.count(wanted)
                     if (counted_at := stream.mailbox.purged_id) != writer.purged_id:
                         yield 0

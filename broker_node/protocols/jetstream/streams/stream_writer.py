@@ -81,7 +81,8 @@ class Cut(NamedTuple):
     subjects: int
     size_bytes: int
     record_bytes: int
-    heads: dict[bytes, tuple[int, int]]  # the new state of the subjects that lose only some of their messages
+    # the new state of the subjects that lose only some of their messages
+    heads: dict[bytes, tuple[int, int]]
     is_trimmed: bool = False  # a limit causes it, and no purge
 
 
@@ -116,19 +117,22 @@ class StreamWriter:
         self._reader = reader
         self._head_form = subject_head_key(mailbox.id, b"")[:-1].replace(b"%", b"%%") + b"%b\0"
         self._on_durable = on_durable
-        self.on_remove: Callable[[int], None] | None = None  # stages the removal of other rows of a message
+        # stages the removal of other rows of a message
+        self.on_remove: Callable[[int], None] | None = None
         self.reset()
 
     def reset(self) -> None:
         """Forget all staged changes, and read the stored state."""
         mailbox = self.mailbox
-        mailbox.last_id = max(mailbox.visible_id, mailbox.definition.id_floor)  # no client has seen the later sequences
+        # no client has seen the later sequences
+        mailbox.last_id = max(mailbox.visible_id, mailbox.definition.id_floor)
         self.added: dict[int, StoredMessage] = {}
         self.removed: dict[int, StoredMessage] = {}
         self.changing: dict[bytes, Changing] = {}
         self.unwritten: dict[bytes, Changing] = {}  # the open batch lacks their rows
         self._steps: list[Change] = []
-        self.purged_id, self.hidden = read_purged(self.store, mailbox.id)  # staged; `mailbox.purged_id` is durable
+        # staged; `mailbox.purged_id` is durable
+        self.purged_id, self.hidden = read_purged(self.store, mailbox.id)
         mailbox.hide_until(self.purged_id)
         self.floor = self.purged_id  # in the staged state, there is no message up to this sequence
         key = stream_state_key(mailbox.id)
@@ -156,7 +160,8 @@ class StreamWriter:
         """The last sequence and the number of messages of a subject without staged changes."""
         key = self._head_form % subject
         row = self.store.get(_SUBJECT, key)
-        [head] = read_heads([key], [row]) or [PAIR.unpack(unseal(key, row or b""))]  # the second way raises the error
+        # the second way raises the error
+        [head] = read_heads([key], [row]) or [PAIR.unpack(unseal(key, row or b""))]
         return head if head[0] > self.mailbox.purged_id else (0, 0)
 
     def stored_heads(self, subjects: list[bytes]) -> list[tuple[int, int]]:
@@ -226,7 +231,8 @@ class StreamWriter:
             if found is None and seq < mailbox.visible_id and seq not in self.removed:
                 keys = self.store.keys(_MESSAGE, *tier_range(mailbox.id, NORMAL, seq, mailbox.visible_id), 1)
                 seq = max(seq, int.from_bytes(keys[0][-8:]) - 1) if keys else mailbox.visible_id
-            elif found is None and seq not in self.added and seq > mailbox.visible_id:  # a gap in a mirror
+            elif found is None and seq not in self.added and seq > mailbox.visible_id:
+                # a gap in a mirror
                 seq = next((each - 1 for each in self.added if each > seq), mailbox.last_id)
         if is_first:
             self.floor = seq if found is None else seq - 1
@@ -243,7 +249,8 @@ class StreamWriter:
 
     def _seqs(self, subject: bytes, limit: int) -> Iterator[int]:
         changing = self.changing.get(subject)
-        if changing is not None and changing.durable[1] == 1 and not changing.removed:  # usual in a bucket; it needs no read
+        # usual in a bucket; it needs no read
+        if changing is not None and changing.durable[1] == 1 and not changing.removed:
             if changing.durable[0] > self.purged_id:
                 yield changing.durable[0]
             yield from changing.added

@@ -74,7 +74,8 @@ class Streams(PartitionPart):
         self._is_closed = False
         self._retained: RetainedSpace | None = None
         self._unloaded: set[str] = set()
-        self._accounts: defaultdict[int, dict[str, str]] = defaultdict(dict)  # by slot and stream; also of staged streams
+        # by slot and stream; also of staged streams
+        self._accounts: defaultdict[int, dict[str, str]] = defaultdict(dict)
         self._directories = {
             slot: SlotDirectory(host.directory, slot, partition.durable.commit, self._description)
             for slot in partition.shard or (0,)
@@ -327,10 +328,12 @@ class Streams(PartitionPart):
     def _on_deleted(self, failure: Mq9Error | None, stream: Stream) -> None:
         if failure is None and RESTORING not in stream.config.metadata:
             advise_stream(self.partition, stream.name, "delete")
-        if failure is not None:  # later completions may still have to forget a new stream with this name
+        # later completions may still have to forget a new stream with this name
+        if failure is not None:
             self.partition.hooks.call_soon(partial(self._restore, stream.name))
         elif stream.name not in self.streams or self.streams[stream.name].mailbox.backend is stream.mailbox.backend:
-            self._directory_of(stream.name).remove(stream.name)  # a new stream in the other backend can be durable already
+            # a new stream in the other backend can be durable already
+            self._directory_of(stream.name).remove(stream.name)
 
     def _restore(self, name: str) -> None:
         with suppress(Mq9Error):

@@ -8,7 +8,8 @@ from operator import or_
 from typing import Final
 
 JS_PREFIX: Final = b"$JS."
-JS_PUBLISH_PREFIX: Final = b"$JS.PUB."  # only inside brokers: the name of a stream and the subject of a publication follow
+# only inside brokers: the name of a stream and the subject of a publication follow
+JS_PUBLISH_PREFIX: Final = b"$JS.PUB."
 
 _WILDCARDS: Final = (b"*", b">")
 _FORBIDDEN: Final = b"\0\t\n\x0c\r "
@@ -104,7 +105,8 @@ class Filter:
         self.literals = frozenset(filter(is_literal, self.patterns))
         wild = [pattern for pattern in self.patterns if pattern not in self.literals]
         self.is_literal = not wild
-        is_start = len(wild) == 1 and literal_start(wild[0]) + b">" == wild[0]  # the most frequent filter
+        # the most frequent filter
+        is_start = len(wild) == 1 and literal_start(wild[0]) + b">" == wild[0]
         self._starts = (wild[0][:-1],) if is_start else ()
         self._others = PatternSet(wild) if wild and not is_start else None
 

@@ -13,10 +13,12 @@ from mq9.nats.subjects import matches
 
 _CALL: Final = re.compile(rb"\{\{([A-Za-z]{1,20})\(([^()]{0,500})\)\}\}")
 _OF_BROKER: Final = (b"$mq9.", b"$JS.", b"$SYS.")
-_READ_BYTES_MAX: Final = 16 * 1024  # each argument in a destination can read the whole subject: together about 1 ms
+# each argument in a destination can read the whole subject: together about 1 ms
+_READ_BYTES_MAX: Final = 16 * 1024
 _RESULT_BYTES_MAX: Final = 2048  # clients accept a control line of 4096 bytes
 _NUMBER_MAX: Final = (1 << 31) - 1
-_FNV_START: Final = 0x811C9DC5  # of the hash FNV-1a with 32 bits, so that a subject has the same partition as in nats-server
+# of the hash FNV-1a with 32 bits, so that a subject has the same partition as in nats-server
+_FNV_START: Final = 0x811C9DC5
 _FNV_PRIME: Final = 0x01000193
 
 
@@ -120,6 +122,8 @@ class Transform:
             return b""
         tokens = subject.split(b".")
         result = b".".join([part.make(tokens) for part in self._parts])
-        is_wrong = not is_valid(result) or (not is_literal(result) and is_literal(subject))  # a piece of a token can be `*`
-        is_wrong = is_wrong or b"\v" in result  # a destination can have it, but clients read it as a space
+        # a piece of a token can be `*`
+        is_wrong = not is_valid(result) or (not is_literal(result) and is_literal(subject))
+        # a destination can have it, but clients read it as a space
+        is_wrong = is_wrong or b"\v" in result
         return b"" if is_wrong or len(result) > _RESULT_BYTES_MAX or result.startswith(_OF_BROKER) else result

@@ -69,7 +69,8 @@ class _Reading:
     __slots__ = ("is_outdated", "updates")
 
     def __init__(self) -> None:
-        self.updates: list[Update] = []  # that have arrived meanwhile; the reply comes on another link
+        # that have arrived meanwhile; the reply comes on another link
+        self.updates: list[Update] = []
         self.is_outdated = False  # a link has closed meanwhile
 
 
@@ -88,10 +89,13 @@ class SessionBrokers:
         self._hooks = hooks
         self._updates: list[Update] = []  # not sent yet
         self._on_told: list[Callable[[], None]] = []
-        self._held_replies: dict[str, list[tuple[_Encoded, bytes]]] = {}  # by broker: see `_after_earlier_messages`
+        # by broker: see `_after_earlier_messages`
+        self._held_replies: dict[str, list[tuple[_Encoded, bytes]]] = {}
         self._readings: dict[int, _Reading] = {}
-        self._doubtful: set[int] | None = None  # slots whose filters may be incomplete; None: no publisher has asked yet
-        self._asked: set[str] = set()  # leaders that have not answered whether this broker has everything
+        # slots whose filters may be incomplete; None: no publisher has asked yet
+        self._doubtful: set[int] | None = None
+        # leaders that have not answered whether this broker has everything
+        self._asked: set[str] = set()
         self._trusted_until_s = 0.0
         self._on_current: list[Done] = []
         self._is_watching = False
@@ -305,7 +309,8 @@ class SessionBrokers:
 
     def _on_read(self, slot: int, body: bytes, done: _Encoded) -> None:
         node, version = _readers.decode(body)
-        if node != self.node and node not in self._requests.linked_nodes:  # it would miss the next change
+        # it would miss the next change
+        if node != self.node and node not in self._requests.linked_nodes:
             done(error("UNAVAILABLE", reason=f"there is no connection to broker {node}"), b"")
         elif self._requests.partitions_here.get(slot) is None or not self._host.served[slot].is_loaded:
             done(error("UNAVAILABLE", reason="the sessions of the slot are not loaded yet"), b"")

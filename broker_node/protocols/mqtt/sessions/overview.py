@@ -18,7 +18,8 @@ from broker_node.protocols.mqtt.wire.topics import to_topic
 from mq9.clock import Clock, shown_ms
 from mq9.protocol.priority import NAMES
 
-_FILTERS_MAX: Final = 50  # that a reply shows, as the next one; with the longest topics, both need 140 kB
+# that a reply shows, as the next one; with the longest topics, both need 140 kB
+_FILTERS_MAX: Final = 50
 _MESSAGES_MAX: Final = 20
 _READ_BYTES: Final = 1024 * 1024  # of each tier
 

@@ -15,7 +15,8 @@ from broker_node.protocols.mqtt.wire.packets import Filter, Publish, Reason
 from mq9.errors import Mq9Error, error
 from mq9.limits import MQTT_RECEIVE_MAX, MQTT_SESSION_EXPIRY_S_MAX
 
-_ROUNDS: Final = MQTT_RECEIVE_MAX  # packet ids share so many counters, so that consecutive unconfirmed ids have different ones
+# packet ids share so many counters, so that consecutive unconfirmed ids have different ones
+_ROUNDS: Final = MQTT_RECEIVE_MAX
 
 
 class Owner(Protocol):
@@ -32,7 +33,7 @@ class ConnectedSession:
 
     __slots__ = ("_change", "_filters", "_has_will", "_is_sending", "_newest", "_on_lost", "_owner", "_queue_id", "_saved",
                  "_waiting", "address", "expiry_s", "filters", "has_existed", "holder", "is_open", "is_persistent",
-                 "last_id", "received", "released", "stamp", "stop_reason")  # fmt: skip
+                 "last_id", "received", "released", "stamp", "stop_reason")
 
     def __init__(self, owner: Owner, request: Open, on_lost: Callable[[Reason], None]) -> None:
         self.address = request.address
@@ -49,7 +50,8 @@ class ConnectedSession:
         self._owner = owner
         self._on_lost: Callable[[Reason], None] | None = on_lost
         self._has_will = request.will is not None
-        self.stamp = self._newest = NO_VERSION  # of this connection, and of the latest one that is known
+        # of this connection, and of the latest one that is known
+        self.stamp = self._newest = NO_VERSION
         self._queue_id = self.last_id = 0
         self._saved: PacketIds | None = None
         self._change: Change | None = None  # not sent yet
@@ -90,7 +92,8 @@ class ConnectedSession:
         if not self.is_open:
             return
         change, waiting = self._end()
-        if self.is_stored:  # at once, so that the next connection of the client does not overtake it
+        # at once, so that the next connection of the client does not overtake it
+        if self.is_stored:
             change.end = End(keeps_will, self.expiry_s if expiry_s is None else min(expiry_s, MQTT_SESSION_EXPIRY_S_MAX))
             change.packet_ids = self._packet_ids() if self._is_sending or self._has_new_ids() else None
             self._owner.send(change, partial(self._on_changed, change, waiting))
@@ -180,7 +183,8 @@ class ConnectedSession:
             done(failure)
         on_lost = self._on_lost
         if failure is not None and on_lost is not None and (failure.code == "UNAVAILABLE" or change.packet_ids is not None):
-            self.close(keeps_will=True, expiry_s=None)  # it is not known what is stored: the client must connect again
+            # it is not known what is stored: the client must connect again
+            self.close(keeps_will=True, expiry_s=None)
             on_lost(Reason.SERVER_UNAVAILABLE)
         self._is_sending = False
         self._send()

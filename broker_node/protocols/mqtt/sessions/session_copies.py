@@ -99,7 +99,8 @@ class Copies:
         self._open: _Outcome | None = None  # the latest one, while none of its copies has left
         self._numbers = itertools.count()
         self._lanes: dict[int, _Lane] = {}  # of the slots with a batch on its way
-        self._held: list[tuple[int, Done]] = []  # the sizes and the next steps of publications, until `is_current`
+        # the sizes and the next steps of publications, until `is_current`
+        self._held: list[tuple[int, Done]] = []
 
     @property
     def is_current(self) -> bool:
@@ -142,7 +143,8 @@ class Copies:
 
     def _shared_ways(self, publication: Publication, targets: Targets, served: set[bytes]) -> list[Way]:
         """One copy for each group whose members are all offline. Empty parts wait for the copies that members here have begun."""
-        turn = crc32(publication.once_id or b"%d" % next(self._numbers))  # a repetition has the same member
+        # a repetition has the same member
+        turn = crc32(publication.once_id or b"%d" % next(self._numbers))
         chosen = [members[turn % len(members)] for name, members in targets.groups.items() if name not in served]
         ways = [(each.slot, [(each.entry.address, min(each.entry.qos, publication.qos))], each.entry.pattern) for each in chosen]
         return ways + [(slot, [], "") for slot in targets.shared_slots if served and slot in self._lanes]

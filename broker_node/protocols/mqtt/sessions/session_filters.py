@@ -76,10 +76,13 @@ class Targets:
     __slots__ = ("_by_qos", "groups", "no_local", "routes", "shared_slots")
 
     def __init__(self, match: Match, sender: bytes, *, needs_name: bool) -> None:
-        self.routes: dict[bytes, _Route] = {}  # by session: its matching filter with the highest QoS
-        self.no_local: set[bytes] = set()  # the result is another one if one of these sessions publishes
+        # by session: its matching filter with the highest QoS
+        self.routes: dict[bytes, _Route] = {}
+        # the result is another one if one of these sessions publishes
+        self.no_local: set[bytes] = set()
         self._by_qos: dict[int, list[Way]] = {}
-        self.groups: dict[bytes, list[_Route]] = {  # the members of each shared subscription, by its queue group
+        # the members of each shared subscription, by its queue group
+        self.groups: dict[bytes, list[_Route]] = {
             members[0].queue: cast("list[_Route]", [sub.client for sub in members])
             for members in match.queues
             if not (needs_name and members[0].subject.partition(b".")[0] in (b"*", b">"))

@@ -28,8 +28,10 @@ class Update(msgspec.Struct, array_like=True):
     previous: Version  # of the filters of the slot
     version: Version
     changes: list[Entry] = []
-    taken: tuple[bytes, Version] | None = None  # connections of this session with a lower stamp must end
-    interrupted: dict[bytes, bool] = {}  # see `MqttSessions`. Any broker sends them, without a version
+    # connections of this session with a lower stamp must end
+    taken: tuple[bytes, Version] | None = None
+    # see `MqttSessions`. Any broker sends them, without a version
+    interrupted: dict[bytes, bool] = {}
 
 
 class Brokers(Protocol):
@@ -77,13 +79,15 @@ class SessionHost:
     clock: Clock
     turns: MqttSteps
     publish_will: Callable[[Will, bytes, Done], None]  # also gets the address of its session
-    remove_groups: Callable[[bytes, Iterable[str]], None]  # of an ended session, in the mailboxes that its patterns name
+    # of an ended session, in the mailboxes that its patterns name
+    remove_groups: Callable[[bytes, Iterable[str]], None]
     on_taken: Callable[[bytes, Version], None]  # see `Update.taken`
     brokers: Brokers = field(init=False)
     process: int = field(default_factory=lambda: secrets.randbits(63))
     directory: FilterDirectory = field(default_factory=FilterDirectory)
     served: dict[int, SlotSessions] = field(default_factory=dict)  # by slot; 0 outside a cluster
-    filter_bytes: Shares = field(default_factory=lambda: Shares(MQTT_FILTER_BYTES_MAX))  # of the served slots, with wills
+    # of the served slots, with wills
+    filter_bytes: Shares = field(default_factory=lambda: Shares(MQTT_FILTER_BYTES_MAX))
     copies: int = 0  # this and the next two: since the start
     dropped: int = 0
     wills: int = 0

@@ -149,7 +149,8 @@ class Queues:
         """Stage the copy for each session, unless it has ended, has the copy already, or may not receive it."""
         writer = self._partition.writer
         once_id = copy.once_id + b"%x" % crc32(copy.pattern.encode()) if copy.once_id and copy.pattern else copy.once_id
-        admitted: dict[tuple[int, Author | None], NewMessage | None] = {}  # the result does not depend on the queue
+        # the result does not depend on the queue
+        admitted: dict[tuple[int, Author | None], NewMessage | None] = {}
         for address, qos in copy.queues:
             head = self._head_of(address)
             if head is None or address not in queues or (once_id and self._find(address, once_id) is None):

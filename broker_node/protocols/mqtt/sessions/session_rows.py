@@ -30,7 +30,8 @@ log = logging.getLogger("mq9.mqtt")
 T = TypeVar("T")
 Version = tuple[int, int]  # the epoch of the leader, and a counter
 NO_VERSION: Final[Version] = (0, 0)
-ID_RANGE: Final = 1 << 16  # an entry of `PacketIds.released` is a packet id plus this times the number of its message
+# an entry of `PacketIds.released` is a packet id plus this times the number of its message
+ID_RANGE: Final = 1 << 16
 
 _DIGEST_BYTES: Final = 16
 _START: Final = struct.Struct(">HB")
@@ -98,7 +99,8 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
     left_ms: int = 0  # when the latest connection has ended
     user: str = ""  # this and the next one: for operators
     client_id: str = ""
-    will_bytes: int = 0  # for the share of the account; those of a delayed will count until the next connection
+    # for the share of the account; those of a delayed will count until the next connection
+    will_bytes: int = 0
 
 
 class PacketIds(msgspec.Struct, array_like=True, frozen=True):
@@ -106,7 +108,8 @@ class PacketIds(msgspec.Struct, array_like=True, frozen=True):
 
     received: tuple[int, ...] = ()
     released: tuple[int, ...] = ()
-    rounds: dict[int, int] = {}  # by the last bits of a packet id: how many messages with such an id were received
+    # by the last bits of a packet id: how many messages with such an id were received
+    rounds: dict[int, int] = {}
 
     def delivered(self) -> list[int]:
         """The messages of the queue for which the client has sent a PUBREC."""
@@ -164,7 +167,8 @@ class Copy(msgspec.Struct, array_like=True):
     ttl_ms: int
     once_id: bytes  # identifies a message with QoS 2 that its client can repeat
     queues: list[tuple[bytes, int]]  # the address, and the QoS
-    pattern: str = ""  # the one filter for which it is: a shared one, or one that gets it as a retained message
+    # the one filter for which it is: a shared one, or one that gets it as a retained message
+    pattern: str = ""
 
 
 class Store(msgspec.Struct, array_like=True, tag=3):
@@ -180,8 +184,10 @@ SessionRequest = Open | Change | Check | Store
 class Result(msgspec.Struct, array_like=True, frozen=True):
     """The reply to any request."""
 
-    lost: tuple[int, ...] = ()  # the numbers of those connections in the request that do not have their session
-    stamp: Version = NO_VERSION  # this and the rest: for `Open`. A later connection has a higher stamp
+    # the numbers of those connections in the request that do not have their session
+    lost: tuple[int, ...] = ()
+    # this and the rest: for `Open`. A later connection has a higher stamp
+    stamp: Version = NO_VERSION
     queue_id: int = 0  # 0: the session has no queue
     has_existed: bool = False
     filters: tuple[Filter, ...] = ()

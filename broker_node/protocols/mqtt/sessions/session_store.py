@@ -86,7 +86,8 @@ class SlotSessions:
     """The sessions of a slot, or outside a cluster of all slots."""
 
     def __init__(self, partition: Partition, host: SessionHost, slot: int) -> None:
-        self.holders: dict[Process, dict[bytes, None]] = {}  # the sessions of the connections of each broker
+        # the sessions of the connections of each broker
+        self.holders: dict[Process, dict[bytes, None]] = {}
         self.stored = 0  # persistent sessions
         self.offline = 0
         self.is_used = False  # the slot has had a session since it was opened
@@ -268,7 +269,8 @@ class SlotSessions:
                     return
                 try:
                     queue = self._begin(request, queue if is_kept else None)
-                except Mq9Error as failure:  # a former session that is not kept has ended all the same
+                except Mq9Error as failure:
+                    # a former session that is not kept has ended all the same
                     step.done, step.stamp = partial(_fail, done, failure), None if is_kept else stamp
             if (session := self._sessions.get(address)) is not None and queue is not None:
                 state = queue.id, session.head.has_existed, tuple(session.filters.values())
@@ -352,7 +354,8 @@ class SlotSessions:
             elif session.filters.get(pattern) != wanted:
                 session.filters[pattern] = wanted
                 self._rows.put(Kind.FILTER, step.address, wanted, pattern_key(pattern))
-        step.changes += entries_of(step.address, filters.items())  # also unchanged ones: the former leader may not have told them
+        # also unchanged ones: the former leader may not have told them
+        step.changes += entries_of(step.address, filters.items())
         step.waits = bool(step.changes)
 
     # --- Ending ---------------------------------------------------------------------------------------------------
@@ -435,12 +438,14 @@ class SlotSessions:
 
     def _on_durable(self, failure: Mq9Error | None, step: _Step) -> None:
         if failure is not None or self._is_closed:
-            if self._partition.shard is None and not self._is_closed:  # in a cluster, the slot gets a new partition
+            # in a cluster, the slot gets a new partition
+            if self._partition.shard is None and not self._is_closed:
                 self._load_again(step.address)
             step.done(failure or _moved(), NO_RESULT)
             return
         host, known = self._host, self._host.directory.slot(self._slot)
-        if step.result.has_existed:  # the packet ids can be many, so only a connection has them in memory
+        # the packet ids can be many, so only a connection has them in memory
+        if step.result.has_existed:
             for _, _, packet_ids in self._rows.read(Kind.PACKET_IDS, PacketIds, step.address):
                 step.result = replace(step.result, packet_ids=packet_ids)
         update = Update(self._slot, known.version, known.version, step.changes)

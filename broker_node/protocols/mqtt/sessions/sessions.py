@@ -118,7 +118,8 @@ class MqttSessions:
         # By `once_id`: publications with QoS 2 whose connection has ended before the PUBREC, and whether they are stored.
         self.interrupted: OrderedDict[bytes, bool] = OrderedDict()
         self._numbers = itertools.count(1)
-        self._connections: dict[bytes, list[ConnectedSession]] = {}  # by address; also those that wait for `Open`
+        # by address; also those that wait for `Open`
+        self._connections: dict[bytes, list[ConnectedSession]] = {}
         self._unsaved_ends: dict[int, list[Change]] = {}  # by slot
 
     def stats(self) -> dict[str, int]:
@@ -151,7 +152,8 @@ class MqttSessions:
             return
         address = address_of(user, client_id)
         slot = brokers.slot_of(address)
-        if slot not in self.host.served and (cause := brokers.shortage(slot)):  # the device would give up before the wait ends
+        # the device would give up before the wait ends
+        if slot not in self.host.served and (cause := brokers.shortage(slot)):
             done(error("UNAVAILABLE", reason=cause))
             return
         author = None if caller.access is None else caller.access.author

@@ -62,7 +62,8 @@ _DISCONNECT: Final = 0xE0
 _AUTH: Final = 0xF0
 _ACK_BYTES: Final = {kind: first for first, kind in _ACKS.items()}
 _BRIDGE: Final = 0x80 | V3  # the protocol level of a bridge of mosquitto
-_FILTERS_MAX: Final = 2 * MQTT_FILTERS_MAX  # of one packet: a client also repeats those that were refused
+# of one packet: a client also repeats those that were refused
+_FILTERS_MAX: Final = 2 * MQTT_FILTERS_MAX
 _STEP_FILTERS: Final = 512  # that are read together
 _STRANGERS: Final = {  # by their first byte
     0x16: ": the client uses TLS, and this port does not",
@@ -77,7 +78,7 @@ _OF_WILL: Final = _OF_MESSAGE | {"will_delay_s"}
 _OF_CONNECT: Final = frozenset((
     "session_expiry_s", "receive_maximum", "maximum_packet_size", "topic_alias_maximum", "request_response_information",
     "request_problem_information", "authentication_method", "authentication_data",
-))  # fmt: skip
+))
 _OF_ACK: Final = frozenset(("reason_text",))
 _OF_SUBSCRIBE: Final = frozenset(("subscription_ids",))
 _OF_DISCONNECT: Final = frozenset(("session_expiry_s", "reason_text", "server_reference"))
@@ -91,7 +92,8 @@ _RETURN_CODES: Final = {
     Reason.NOT_AUTHORIZED: 5,
 }
 _SERVER_UNAVAILABLE: Final = 3
-_RESULTS_V3: Final = bytes(min(each, Reason.UNSPECIFIED_ERROR) for each in range(256))  # its SUBACK has one code for all failures
+# its SUBACK has one code for all failures
+_RESULTS_V3: Final = bytes(min(each, Reason.UNSPECIFIED_ERROR) for each in range(256))
 
 
 class Parser:
@@ -105,9 +107,11 @@ class Parser:
         self._bytes_max = bytes_max
         self._data = b""
         self._position = 0  # of the next packet in `_data`
-        self._later = bytearray()  # input after `_data`; the two are joined when a packet is complete
+        # input after `_data`; the two are joined when a packet is complete
+        self._later = bytearray()
         self._missing = 0  # the size that `_later` needs for this
-        self._steps: Iterator[Incoming | Unfinished] | None = None  # read the rest of a packet with filters
+        # read the rest of a packet with filters
+        self._steps: Iterator[Incoming | Unfinished] | None = None
         self._is_bridge = False
         self._topic = "", b"\0\0"  # of the last PUBLISH, and its field
 
@@ -274,7 +278,8 @@ class Parser:
                 raise malformed("the options of a filter have reserved bits")
             if 3 in (qos, retain_handling):
                 raise protocol_error("the QoS or the retain handling of a filter is 3")
-            if self._is_bridge:  # No Local, or its messages would travel in a circle; and Retain As Published
+            # No Local, or its messages would travel in a circle; and Retain As Published
+            if self._is_bridge:
                 options |= 4 * (not pattern.startswith(SHARE_PREFIX)) | 8
             packet.filters.append(Filter(pattern, qos, bool(options & 4), bool(options & 8), retain_handling, subscription_id))
             check_count(len(packet.filters), _FILTERS_MAX, "filters")

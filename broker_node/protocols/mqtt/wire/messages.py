@@ -36,11 +36,13 @@ _START: Final = b"NATS/1.0\r\nmqtt-qos: "
 _FLAGS: Final = {
     (qos, retain): b"%b%d\r\n%b" % (_START, qos, b"mqtt-retain: 1\r\n" * retain) for qos in range(3) for retain in (False, True)
 }
-_BARE: Final = {flags: lines + b"\r\n" for flags, lines in _FLAGS.items()}  # of messages without properties
+# of messages without properties
+_BARE: Final = {flags: lines + b"\r\n" for flags, lines in _FLAGS.items()}
 BARE_FLAGS: Final = {b"": (1, False)} | {header: flags for flags, header in _BARE.items()}
 _OWN_BYTES_MAX: Final = HEADERS_BYTES_MAX - 2048  # the rest is for the lines that a queue adds
 _FIELD_BYTES_MAX: Final = 65_535  # of a string in a packet
-_LINES_MAX: Final = MQTT_PACKET_ITEMS_MAX + 64  # all properties of a client, and the lines of the broker
+# all properties of a client, and the lines of the broker
+_LINES_MAX: Final = MQTT_PACKET_ITEMS_MAX + 64
 _SECONDS_MAX: Final = (1 << 32) - 1
 _KEPT: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 
@@ -50,7 +52,8 @@ _is_retained: Final = re.compile(rb"(?i)\r\nmqtt-retain[ \t]*:[ \t]*1").search
 _EXPIRES_AT: Final = headers.lines("mqtt-expires-at")
 _is_name: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+").fullmatch
 _has_control: Final = re.compile(r"[\x00-\x1f\x7f]").search
-_UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ufdd0-\ufdef\ufffe\uffff]")  # clients may close the connection for these
+# clients may close the connection for these
+_UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ufdd0-\ufdef\ufffe\uffff]")
 _is_time: Final = re.compile(rb"\d{1,15}").fullmatch
 _RESERVED: Final = ("mqtt-", "nats-", "mq9-")
 _TOPIC_OPTIONS: Final = ("mq9-priority", "mq9-ttl")
@@ -104,7 +107,8 @@ def _seconds(duration_ms: int) -> bytes:
 def _user_lines(pairs: Pairs, *, is_for_mailbox: bool) -> list[bytes]:
     """A header for each property that can be one, and `mqtt-user` if these do not show all properties as they are."""
     lines: list[bytes] = []
-    shown: list[tuple[str, str]] = []  # to other MQTT clients; an option of a SEND can contain an owner token
+    # to other MQTT clients; an option of a SEND can contain an owner token
+    shown: list[tuple[str, str]] = []
     names: set[str] = set()
     for name, value in pairs:
         lower = name.lower()
@@ -223,7 +227,8 @@ def _user_properties(lines: list[tuple[bytes, bytes]], exact: bytes | None, *, o
     found = [pair for pair in pairs or () if not _is_forged(pair[0], of_mailbox=of_mailbox)]
     for name, value in lines:
         if name[:4].lower() == b"mq9-":
-            is_shown = of_mailbox and name.isascii()  # `_text` leaves out wrong bytes, which can make it another name
+            # `_text` leaves out wrong bytes, which can make it another name
+            is_shown = of_mailbox and name.isascii()
         else:
             is_shown = pairs is None and name[:5].lower() != b"mqtt-" and not _is_forged(_text(name), of_mailbox=of_mailbox)
         if is_shown and max(len(name), len(value)) <= _FIELD_BYTES_MAX:

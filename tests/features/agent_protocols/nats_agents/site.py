@@ -20,7 +20,8 @@ class Site:
     def __init__(self, cluster: InProcessCluster | None = None, **settings: Any) -> None:
         self.cluster = cluster
         self.hosts = [cluster["a"], cluster["b"]] if cluster else [InProcessBroker(embedding="none", **settings)]
-        self.hosts[0].broker.agents = self.hosts[-1].broker.agents  # these brokers do not search together
+        # these brokers do not search together
+        self.hosts[0].broker.agents = self.hosts[-1].broker.agents
         self.move("b")
         self.listener, self.boss = Listener(self.hosts[0]), self.hosts[0].client()
 

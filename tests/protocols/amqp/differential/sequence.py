@@ -22,14 +22,15 @@ KEYS = ("a", "b", "a.b")
 PATTERNS = (*KEYS, "#", "*", "a.*", "#.b")
 HEADERS: tuple[dict[str, Any], ...] = ({}, {"n": 1}, {"n": 1, "t": "x"}, {"n": 300, "t": "x"}, {"t": "y", "x-y": 1})
 MATCHES: tuple[dict[str, Any], ...] = ({}, {"x-match": "any"}, {"x-match": "all"}, {"x-match": "any-with-x"})
-RETURNS = ("requeue", "close", "reopen", "Recover", "Commit")  # in the lines of steps that can return messages
+# in the lines of steps that can return messages
+RETURNS = ("requeue", "close", "reopen", "Recover", "Commit")
 ENDS = ("Cancel", "close", "reopen")  # the same for consumers
 LIMITS = {"x-max-length", "x-max-length-bytes", "x-message-ttl"}
 ROUTING = ("bind", "bind_exchange", "unbind", "declare", "declare_exchange", "delete", "delete_exchange")
 WEIGHTS = {
     "publish": 16, "settle": 7, "get": 3, "consume": 3, "cancel": 1, "bind": 3, "bind_exchange": 1.5, "unbind": 0.7, "commit": 3,
     "declare": 1, "declare_exchange": 0.7, "purge": 0.3, "delete": 0.4, "delete_exchange": 0.3, "close": 0.5, "recover": 0.3,
-}  # fmt: skip
+}
 
 
 @dataclass
@@ -39,7 +40,8 @@ class State:
     mode: str
     held: list[tuple[str, bytes, int]] = field(default_factory=list)  # queue, body and tag
     settled: list[tuple[str, bytes, int]] = field(default_factory=list)  # in the open transaction
-    consumers: dict[str, tuple[str, bool]] = field(default_factory=dict)  # by tag: its queue, and whether it acknowledges
+    # by tag: its queue, and whether it acknowledges
+    consumers: dict[str, tuple[str, bool]] = field(default_factory=dict)
     has_publications: bool = False  # in the open transaction
     has_nacks: bool = False  # the same
     cancelled: set[str] = field(default_factory=set)

@@ -41,7 +41,7 @@ def answer(seq: int, body: bytes) -> Step:
 START = [
     *map(consumer, FILTERS), *puts("S", "abababab"), *pulls("all", 5), *pulls("a", 2), *pulls("b", 1),
     answer(1, b"+ACK"), answer(4, b"+TERM why"), answer(3, b"-NAK"), *pulls("all", 1),
-]  # fmt: skip
+]
 SCRIPTS: dict[str, list[Step]] = {
     "delete": [api("STREAM.MSG.DELETE.S", seq=seq) for seq in (2, 7)],
     "purge": [api("STREAM.PURGE.S")],
@@ -114,7 +114,8 @@ async def state_of_reference(url: str, steps: list[Step], expected: dict[str, An
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_state_is_that_of_nats_server(name: str, world: World, reference_url: str) -> None:
-    more = [consumer(f"more{number}") for number in range(FEW_CONSUMERS * (len(world.brokers) > 1))]  # then there are rounds
+    # then there are rounds
+    more = [consumer(f"more{number}") for number in range(FEW_CONSUMERS * (len(world.brokers) > 1))]
     steps = [create("S", **FLAGS), *more, *START, *SCRIPTS[name]]
     ours = state_of_mq9(world.js(), steps)
     same = {key: value for key, value in ours.items() if key not in DIFFERENT.get(name, ())}

@@ -91,7 +91,8 @@ class Sequence:
         self.client.send(FetchRequest(-1, 0, 0, FETCH_BYTES, 0, [wanted]), 4)
         data, records = decode(FetchResponse, 4, Input(self.client.receive()[4:])).topics[0].partitions[0].records, []
         while data:
-            size = 12 + int.from_bytes(data[8:12])  # behind the first offset, a batch has the size of its rest
+            # behind the first offset, a batch has the size of its rest
+            size = 12 + int.from_bytes(data[8:12])
             records += records_of(parse_batch(data[:size], FETCH_BYTES))
             data = data[size:]
         return records
